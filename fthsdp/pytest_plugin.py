@@ -80,7 +80,7 @@ def pytest_report_from_serializable(config: pytest.Config, data: dict[str, Any])
 
 @pytest.fixture(scope="session")
 def crashtest(pytestconfig: pytest.Config) -> Iterator[CrashTester]:
-    """Break a training job and check that it trains the same: ``crashtest("train.py", cases=20)``."""
+    """Inject faults, and compare with a run without any: ``crashtest("train.py", cases=20)``."""
     from .crashtest.fixture import CrashTester
 
     with closing(CrashTester(partial(_show_progress, pytestconfig))) as tester:

@@ -30,9 +30,10 @@ FILE: Final = click.Path(dir_okay=False, path_type=Path)
 @click.option(
     "--cases",
     type=click.IntRange(0, 100_000),
-    help=f"Runs under faults; the sweep gets up to half.  [default: the whole sweep, and {CASES} drawn]",
+    help="Number of runs with faults: up to half are standard kill points, the rest random.  "
+    f"[default: all standard kill points, and {CASES} random cases]",
 )
-@click.option("--seed", default=0, help="Seed of the drawn faults.")
+@click.option("--seed", default=0, help="Seed of the random faults.")
 @click.option("--steps", type=click.IntRange(2), default=STEPS, help="Stop a longer job after so many steps.")
 @click.option(
     "--resume",
@@ -46,10 +47,10 @@ FILE: Final = click.Path(dir_okay=False, path_type=Path)
     metavar="COMMAND",
     help="A plain script that the job must equal, such as the one that you converted.",
 )
-@click.option("--only", default="", metavar="KINDS", help="Draw only these kinds of faults, with commas.")
-@click.option("--without", default="", metavar="KINDS", help="Do not draw these kinds.")
+@click.option("--only", default="", metavar="KINDS", help="Inject only these kinds of faults, as a,b.")
+@click.option("--without", default="", metavar="KINDS", help="Do not inject these kinds.")
 @click.option(
-    "--faults", metavar="JSON|FILE", multiple=True, help="Run this case instead of drawn ones. Repeatable."
+    "--faults", metavar="JSON|FILE", multiple=True, help="Run this case instead of random ones. Repeatable."
 )
 @click.option(
     "--tolerance",
@@ -64,26 +65,27 @@ FILE: Final = click.Path(dir_okay=False, path_type=Path)
 )
 @click.option("--mock-gpu", default="", metavar="MODEL[:N]", help="Run a CUDA script on mock GPUs.")
 @click.option(
-    "--jobs", type=click.IntRange(1, 256), help="Cases at a time.  [default: 2 for fthsdp launch, or 1]"
+    "--jobs",
+    type=click.IntRange(1, 256),
+    help="Parallel cases.  [default: 2 for fthsdp launch, or 1]",
 )
 @click.option(
     "--allow",
     metavar="NAME",
     multiple=True,
-    help="A known difference that is no failure: a line of the report, or a part of a name. Repeatable.",
+    help="Accept a known difference: a row of the report, or a part of a value's name. Repeatable.",
 )
 @click.option("--json", type=FILE, help="Also write the report to this file, as JSON.")
 @click.option("--junit", type=FILE, help="Also write the report to this file, as JUnit XML.")
 @click.argument("command", nargs=-1, metavar="-- COMMAND")
 def crashtest(**options: Any) -> int:
-    """Break an unchanged training job in many ways, and check that it still trains the same.
+    """Inject faults into an unchanged training job, and compare it with a run without faults.
 
     COMMAND is a script, torchrun, fthsdp launch, or anything else that trains with PyTorch. It runs in a
-    scratch copy of this folder, twice as a baseline and then under faults. After each failure it is submitted
+    scratch copy of this folder, twice as a baseline and then under faults. After each failure it is started
     again. Its restored state is compared, and then each step's samples, learning rates, gradients and state.
 
-    Exit status: 0 all that was exercised held; 1 something failed; 2 bad input; 3 nothing was tested, or
-    the test itself failed.
+    Exit status: 0 passed; 1 failed; 2 bad input; 3 nothing was tested, or the test itself failed.
 
     \b
     Examples:
@@ -129,7 +131,7 @@ def _test(options: dict[str, Any]) -> int:
         try:
             report = test.run(cases, options["seed"], only, without, options["jobs"] or 0)
         except KeyboardInterrupt:
-            click.echo(f"\n{test.report}" if test.report.cases else "")
+            click.echo(f"\nINTERRUPTED; the cases so far:\n{test.report}" if test.report.cases else "")
             _write_files(options, test.report, "the test was interrupted")
             raise
         except (ConfigError, ScheduleError) as error:

@@ -169,7 +169,8 @@ class Comparison:
             if new and not self._follows(aspect, outcomes):
                 self._reported |= {(aspect, each.name) for each in new}
                 is_state = aspect in (Aspect.WEIGHTS, Aspect.OPTIMIZER, Aspect.OTHER)
-                prefix = f"{aspect} before the update: " if is_state else ""
+                what = "state" if aspect is Aspect.OTHER else aspect
+                prefix = f"{what} before the update: " if is_state else ""
                 if differing == [Aspect.GRADIENTS] and Aspect.SAMPLES in outcomes:
                     prefix = "although weights and inputs are equal, "
                 findings += self._leeway.findings(aspect, number, prefix, new)

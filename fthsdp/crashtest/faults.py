@@ -58,6 +58,28 @@ STEP_POINTS: Final = (
 MOST_OPERATIONS: Final = 24  # of one save, at which the sweep kills
 TRIES: Final = 20  # to draw a case that is new
 UNTIL_RESUBMITTED_S: Final = 3600.0
+_KIND_WORDS: Final = {"notice": "SIGTERM", "order": "fthsdp tell", "nan_gradient": "NaN gradient"}
+# Each takes the step. No two are equal, because a report tells its cases apart by their descriptions.
+_POINT_WORDS: Final = {
+    START: "at process start in {}",
+    "tree.begin": "just before {}",
+    FIRST_POINT: "at the start of {}",
+    "compute.bucket": "in the backward pass of {}",
+    "ring.join": "on joining the all-reduce of {}",
+    "round.reduced": "after the all-reduce of {}",
+    "round.measured": "before the vote on {}",
+    "vote.yes": "during the vote on {}",
+    "leader.voted": "after the vote on {}",
+    "store.put": "at a write to the store in {}",
+    "tree.apply": "at the commit of {}",
+    "apply.begin": "before the optimizer update of {}",
+    "apply.done": "after the optimizer update of {}",
+    SAVING: "while saving a checkpoint at {}",
+    SAVED: "after saving a checkpoint at {}",
+    RESTORED: "after loading a checkpoint at {}",
+    "fetch.ask": "during the state transfer at {}",
+    "install.begin": "after the state transfer at {}",
+}
 
 
 def has(kind: str, traits: Trait) -> bool:
@@ -105,22 +127,28 @@ def as_json(case: Case) -> str:
 
 
 def describe(case: Case) -> str:
-    """Return a case in one line, such as "crash of rank 0/1 at apply.begin of step 4"."""
+    """Return a case in one line, such as "crash (replica 0, rank 1) at the start of step 4"."""
     return ", then ".join(map(_describe, case)) or "no fault"
 
 
 def _describe(fault: TestFault) -> str:
     name, value = fault.target()
-    target = {"rank": " of rank {0[0]}/{0[1]}", "replica": " of replica {0}"}.get(name, "").format(value)
+    target = {"rank": "replica {0[0]}, rank {0[1]}", "replica": "replica {0}"}.get(name, "").format(value)
     detail = (
         getattr(fault, "damage", "")
         or getattr(fault, "order", "")
-        or getattr(fault, "folder", "").replace("same", "")
+        or (f"folder: {folder}" if (folder := getattr(fault, "folder", "same")) != "same" else "")
     )
-    step = "" if fault.step is None else f" of step {fault.step}"
+    kind = _KIND_WORDS.get(kind_of(fault), kind_of(fault).replace("_", " "))
+    step = "any step" if fault.step is None else f"step {fault.step}"
     if operation := getattr(fault, "operation", 0):
-        return f"{kind_of(fault)} at file operation {operation}{step}"
-    return f"{kind_of(fault)}{f' ({detail})' if detail else ''}{target} at {fault.point or fault.phase}{step}"
+        return f"{kind} while saving, at file operation {operation} of {step}"
+    if fault.point:
+        when = _POINT_WORDS.get(fault.point, f"at the fault point {fault.point} of {{}}").format(step)
+    else:
+        when = f"in the {fault.phase} phase of {step}"
+    details = "; ".join(filter(None, (detail, target)))
+    return f"{kind} ({details}) {when}" if details else f"{kind} {when}"
 
 
 class Menu:

@@ -34,6 +34,20 @@ class Aspect(enum.StrEnum):
     REPLICAS = "replicas are equal"
     OPERATOR = "status and orders"
 
+    @property
+    def label(self) -> str:
+        """What a report calls it. The value is its key in JSON, and ``--allow`` takes either."""
+        return _LABELS.get(self, self.value)
+
+
+_LABELS: Final = {
+    Aspect.LOSS: "no saved step is lost",
+    Aspect.OTHER: "scheduler, buffers etc.",
+    Aspect.RATES: "learning rates",
+    Aspect.SUMS: "all-reduced gradients",
+    Aspect.OPERATOR: "status and tell commands",
+}
+_BY_NAME: Final = {name: aspect for aspect in Aspect for name in (aspect.value, aspect.label)}
 
 Held: TypeAlias = dict[Aspect, set[Step]]  # the steps at which each aspect was compared and found equal
 
@@ -111,8 +125,8 @@ class Leeway:
 
 def matches(pattern: str, aspect: Aspect, name: str) -> bool:
     """Return whether an ``--allow`` pattern names ``aspect``, or matches ``name`` as substring or glob."""
-    if pattern in tuple(Aspect):
-        return pattern == aspect
+    if pattern in _BY_NAME:
+        return _BY_NAME[pattern] is aspect
     return pattern in name or fnmatchcase(name, pattern)
 
 

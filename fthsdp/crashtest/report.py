@@ -33,8 +33,8 @@ class FailedCase:
     def lines(self) -> Iterator[str]:
         yield f"FAILED: {self.case}"
         yield from (f"  {finding}" for finding in self.findings)
-        yield from (f"  likewise: {case}" for case in self.alike)
-        yield f"  output: {self.output}"
+        yield from (f"  same failure: {case}" for case in self.alike)
+        yield f"  the job's output: {self.output}"
         yield f"  replay: {self.replay}"
 
 
@@ -135,7 +135,7 @@ class Report:
         self.reference += other.reference
 
     def line(self, aspect: Aspect) -> str:
-        """Return the text for one checked property, such as "FAILED" or "held in 9 of 12 steps"."""
+        """Return the verdict on one property, such as "FAILED" or "held (compared in 9 of 12 steps)"."""
         status = self.status(aspect)
         count = self.exercised[aspect]
         if status == "not compared":
@@ -146,36 +146,79 @@ class Report:
         unit = UNITS.get(aspect, "step")
         # Restarts and orders count only where there is something to check, and then all are checked.
         total = max(count, {"step": self.recovered, "case": self.cases}.get(unit, 0))
-        return f"held in {count:,} of {total:,} {unit}{'s' if total > 1 else ''}"
+        units = f"{unit}{'s' if total > 1 else ''}"
+        if unit == "check":
+            return f"held ({count:,} {units})"
+        if unit != "step":
+            return f"held (checked in {count:,} of {total:,} {units})"
+        # Once a step differs, the later ones are no longer compared.
+        held = "held up to the failure" if self.failed and count < total else "held"
+        return f"{held} (compared in {count:,} of {total:,} {units})"
 
     def gaps(self) -> Iterator[str]:
         """Yield a line for each thing that the verdict does not cover."""
         for why, count in sorted(self.uncompared.items()):
             yield f"{count:,} of {self.recovered:,} steps were not compared with {UNDISTURBED}, because {why}"
-        unsummed = self.recovered - self.exercised[Aspect.SUMS]
-        if unsummed and self.on_cpu is not None and Aspect.SUMS not in self.failed:
+        if unsummed := self._unsummed():
             why = "a rank was lost before it recorded its gradients, or they were all zero or not finite"
-            yield f"the sums of {unsummed:,} of {self.recovered:,} steps were not checked, because {why}"
+            yield f"the all-reduce of {unsummed:,} of {self.recovered:,} steps was not checked, because {why}"
         if self.unjudged:
             names = _listed(self.unjudged)
             yield f"not compared, because it cannot be read or differs without a fault: {names}"
         yield from (f"not tested: {part}" for part in sorted(self.left_out))
 
+    def _unsummed(self) -> int:
+        """Return the number of a Trainer's steps after a fault whose all-reduce was not checked."""
+        is_due = self.on_cpu is not None and Aspect.SUMS not in self.failed
+        return self.recovered - self.exercised[Aspect.SUMS] if is_due else 0
+
+    def _unexercised(self) -> list[Aspect]:
+        return [aspect for aspect in Aspect if self.cases and self.status(aspect) == "not exercised"]
+
+    def not_tested(self) -> list[str]:
+        """Return one line that names all that the verdict does not cover, or none. ``gaps`` says why."""
+        parts = []
+        if self.uncompared:
+            ((why, count), *others) = self.uncompared.most_common()
+            steps = f"{self.uncompared.total():,} of {self.recovered:,} steps against {UNDISTURBED}"
+            parts.append(f"{steps}, {f'{count:,} of them ' if others else ''}because {why}")
+        unexercised = self._unexercised()
+        if (unsummed := self._unsummed()) and Aspect.SUMS not in unexercised:
+            parts.append(f"the all-reduce in {unsummed:,} of {self.recovered:,} steps")
+        if self.unjudged:
+            parts.append(f"values that cannot be read, or vary without a fault: {_listed(self.unjudged)}")
+        parts += [*(aspect.label for aspect in unexercised), *sorted(self.left_out)]
+        return [f"Not tested: {'; '.join(parts)}"] if parts else []
+
     def table(self) -> Iterator[str]:
-        return (f"{aspect:<22} {self.line(aspect)}" for aspect in Aspect if self.cases)
+        """Yield a line for each property that was exercised."""
+        shown = [aspect for aspect in Aspect if self.cases and aspect not in self._unexercised()]
+        return (f"  {aspect.label:<25} {self.line(aspect)}" for aspect in shown)
+
+    def outcome(self) -> str:
+        """Return the verdict on the whole test in one line."""
+        if self.failures or self.failed_cases:
+            return "FAILED"
+        if not self.ok:
+            return "NO VERDICT: the test has neither passed nor failed"
+        if not self.cases:
+            return "PASSED without faults"
+        faults = "every fault that took effect" if self.unstruck_cases else "every injected fault"
+        but = ", apart from the allowed differences" if self.allowed else ""
+        return f"PASSED: the job recovered from {faults}{but}"
 
     def __str__(self) -> str:
-        lines = [line for failure in self.failures for line in (*failure.lines(), "")]
+        lines = [line for failure in self.failures for line in (*failure.lines(), "")] or [self.outcome()]
         lines += [*self.table(), *(f"allowed: {finding}" for finding in self.allowed)]
-        return "\n".join([*lines, *self.gaps(), *self.notes, self.summary()])
+        return "\n".join([*lines, *self.notes, self.summary(), *self.not_tested()])
 
     def summary(self) -> str:
-        """Return the last line of the report."""
-        unstruck = f"; in {self.unstruck_cases} a fault never acted" if self.unstruck_cases else ""
+        """Return the line that counts the cases."""
+        unstruck = f"; in {self.unstruck_cases} a fault never took effect" if self.unstruck_cases else ""
         if self.failed_cases:
             return f"{self.failed_cases} of {self.cases} cases failed{unstruck}"
         if self.failures:
-            return "the job fails without any fault, so none was injected"
+            return "the job fails even without faults, so none was injected"
         if self.own_errors:
             return f"{len(self.own_errors)} of {self.cases} cases were {self.own_errors[0]}"
         if self.is_vacuous:

@@ -82,7 +82,7 @@ def as_junit(report: Report, error: str = "") -> str:
             failure.text = "\n".join([*map(str, result.findings), f"replay: {masked(result.replay)}"])
         elif not result.struck:
             ElementTree.SubElement(
-                case, "skipped", message="not tested" if report.own_errors else "a fault never acted"
+                case, "skipped", message="not tested" if report.own_errors else "a fault never took effect"
             )
     whole = ElementTree.SubElement(suite, "testcase", classname="crashtest", name="the job was tested")
     if verdict_of(report, error) in ("error", "nothing tested"):

@@ -140,8 +140,8 @@ class CrashTest:
         """Add the notes on ``--allow`` to the report, after its last case."""
         if self.report.failed == {Aspect.OTHER}:
             self.report.notes.append(
-                "no update was seen to differ, but this state may act in a longer job: save it, or if it is "
-                "only logged, name it with --allow"
+                "the updates were equal, but the state that differs may matter in a longer job: save it, or "
+                "if it is only logged, name it with --allow"
             )
         for pattern in self.job.allow if self.report.cases else ():
             named = (
@@ -165,7 +165,8 @@ class CrashTest:
         taken = sweep[: count // 2]
         if len(taken) < len(sweep):
             self.report.notes.append(
-                f"--cases {count} has room for {len(taken)} of the sweep's {len(sweep)} cases"
+                f"--cases {count} covers {len(taken)} of the {len(sweep)} standard kill points; "
+                "leave it out to run all"
             )
         return taken + menu.cases(count - len(taken), seed, taken=taken)
 
@@ -188,7 +189,7 @@ class CrashTest:
 
     def prepare(self, runs: int = 2) -> bool:
         """Run the job without faults. Returns False if runs differ from each other or the reference."""
-        self._say("running the job without faults")
+        self._say("running the job without faults, as the baseline")
         first = self._execute_undisturbed(self.job)
         alone = any(isinstance(record, Configured) and not record.launched for record in first.records)
         if alone and self.job.launcher is None:
@@ -205,7 +206,8 @@ class CrashTest:
         if trainer := self.judge.expected.trainer:
             self.report.on_cpu = trainer.on_cpu
         cut = f" (--steps {self.job.steps})" if first.submissions[-1].cut else ""
-        self._say(f"it trains {len(steps)} steps{cut}{'; running it again' * (runs > 1)}")
+        repeat = "; running it again, to check that it is repeatable" if runs > 1 else ""
+        self._say(f"it trains {len(steps)} steps{cut}{repeat}")
         again = [self._execute_undisturbed(self.job, seed=n, **self._probes) for n in range(1, runs)]
         self._undisturbed = [first, *again]
         self._learn_from_undisturbed()
@@ -272,7 +274,7 @@ class CrashTest:
             self._fail("the job differs from its reference", findings, run)
             return
         self.report.reference = len(comparison.held[Aspect.GRADIENTS])
-        equal = ", ".join(aspect for aspect in Aspect if comparison.held[aspect])
+        equal = ", ".join(aspect.label for aspect in Aspect if comparison.held[aspect])
         self.report.notes.append(f"equal to the reference in {self.report.reference} steps: {equal}")
         if len(steps) != len(expected):
             self.report.notes.append(f"the job trains {len(steps)} steps, and the reference {len(expected)}")
@@ -346,10 +348,8 @@ class CrashTest:
                 failed[symptoms] = failed[symptoms] if menu is None else self._shrunk(failed[symptoms], menu)
         finally:
             if skipped:
-                note = (
-                    f"{skipped} of the {len(cases)} planned cases were skipped: they repeat a failed recovery"
-                )
-                self.report.notes.append(note)
+                why = "they would fail in the same way"
+                self.report.notes.append(f"{skipped} of the {len(cases)} planned cases were skipped: {why}")
             for symptoms, outcome in failed.items():
                 self._fail(outcome.describe(), outcome.verdict.findings, outcome.run, outcome.case)
                 self.report.failures[-1].alike = [
@@ -405,15 +405,15 @@ class CrashTest:
             report.own_errors.append(outcome.own_error)
             return outcome.own_error
         if outcome.aspects:
-            return f"FAILED ({', '.join(sorted(outcome.aspects))})"
+            return f"FAILED ({'; '.join(each.label for each in sorted(outcome.aspects))})"
         if idle:
-            return f"not tested: {' and '.join(idle)} never acted"
-        steps = {"redone": verdict.steps_redone, "caught up": verdict.steps_caught_up}
-        counts = "".join(f", steps {what}: {count}" for what, count in steps.items() if count)
-        return f"passed{counts}"
+            return f"not tested: {' and '.join(idle)} never took effect"
+        steps = {"trained again": verdict.steps_redone, "caught up": verdict.steps_caught_up}
+        counts = ", ".join(f"{n} step{'s' * (n > 1)} {what}" for what, n in steps.items() if n)
+        return f"passed ({counts})" if counts else "passed"
 
     def _shrunk(self, outcome: CaseOutcome, menu: Menu) -> CaseOutcome:
-        self._say(f"shrinking {describe(outcome.case)}")
+        self._say(f"shrinking to the simplest case that fails like: {describe(outcome.case)}")
         tried = {outcome.case}
         while len(tried) <= SHRINK_RUNS and not outcome.run.submissions[-1].stalled:
             case = next((case for case in menu.simpler(outcome.case) if case not in tried), None)

@@ -91,7 +91,7 @@ def test_fault_that_finds_no_occasion_is_not_counted_as_tested(tested):
     report = tested("plain.py", faults=[late])
     assert report.is_vacuous and report.status(Aspect.END) == "not exercised"
     report = tested("plain.py", faults=[late, {**KILL[0], "step": 10}])
-    assert report.summary() == "0 of 1 cases passed; in 1 a fault never acted"
+    assert report.summary() == "0 of 1 cases passed; in 1 a fault never took effect"
 
 
 def test_wrong_rate_is_not_hidden_by_an_earlier_difference(tested):
@@ -99,7 +99,7 @@ def test_wrong_rate_is_not_hidden_by_an_earlier_difference(tested):
     assert "lr of 0.weight is 0.00125, and 0.00875" in findings(report)[Aspect.RATES].text
     assert report.status(Aspect.GENERATORS) == "allowed to differ"
     assert report.status(Aspect.GRADIENTS) == "not exercised"
-    assert report.line(Aspect.WEIGHTS).startswith("held in 1 of 6 steps")
+    assert report.line(Aspect.WEIGHTS).startswith("held up to the failure (compared in 1 of 6 steps")
 
 
 def test_state_that_has_no_effect_yet_is_listed_by_name(tested):
@@ -174,7 +174,7 @@ def test_checkpoint_written_in_place_does_not_survive_a_kill_inside_the_save(tes
 
 def test_failure_is_shrunk_to_one_early_kill(tested):
     report = tested("plain.py optimizer", cases=1, only=["job_killed"])
-    assert report.failures[0].case == "job_killed at compute.launch of step 3"
+    assert report.failures[0].case == "job killed at the start of step 3"
     assert '--faults=\'[{"kind":"job_killed","step":3,' in report.failures[0].replay
 
 

@@ -122,16 +122,19 @@ def restarted(records):
 def test_a_guarantee_has_not_held_unless_it_was_checked(tmp_path):
     report = report_on(tmp_path, [*steps(range(2)), STRUCK, *steps(range(2, STEPS))])
     verdicts = [_verdict(report, name).partition(":")[0] for name in GUARANTEES]
-    assert verdicts == ["partly checked", "not exercised", "held in 6 of 6 steps"]
+    assert verdicts == ["partly checked", "not exercised", "held (compared in 6 of 6 steps)"]
     report = report_on(tmp_path, [*steps(range(5)), STRUCK, *restarted(steps(range(5, STEPS)))])
-    assert _verdict(report, "catch-up convergence") == "held in 3 of 3 steps" and not report.uncompared
+    assert _verdict(report, "catch-up convergence") == "held (compared in 3 of 3 steps)"
+    assert not report.uncompared
 
 
 def test_steps_of_a_shrunk_batch_are_counted_and_the_remedy_is_named(tmp_path):
     later = [*step(3), *step(4, replicas=(0,)), *restarted(steps(range(5, STEPS)))]
     report = report_on(tmp_path, [*steps(range(3)), STRUCK, *later])
     (line,) = report.gaps()
-    assert line.startswith("4 of 5 steps") and 'batch="constant"' in line and line in str(report)
+    assert line.startswith("4 of 5 steps") and 'batch="constant"' in line
+    assert str(report).splitlines()[-1].startswith("Not tested: 4 of 5 steps")
+    assert 'batch="constant"' in str(report)
     assert _verdict(report, "catch-up convergence").startswith("partly checked")
 
 
@@ -447,7 +450,7 @@ def test_export_must_have_the_same_weights_unless_they_vary_anyway(tmp_path):
     wrong = plain_run(tmp_path, (KILLED,), exported=2.0)
     assert "the content of final.pt differs" in judge.judge(wrong).findings[0].text
     right = judge.judge(plain_run(tmp_path, (KILLED,)))
-    assert Report(exercised=right.exercised).line(Aspect.EXPORTS) == "held in 1 of 1 case"
+    assert Report(exercised=right.exercised).line(Aspect.EXPORTS) == "held (checked in 1 of 1 case)"
     judge.learn_from(plain_run(tmp_path, exported=3.0))
     assert judge.judge(wrong).findings == [] and not judge.judge(wrong).exercised[Aspect.EXPORTS]
     assert Report(unjudged_exports=judge.unjudged_exports).line(Aspect.EXPORTS) == "not compared: final.pt"
