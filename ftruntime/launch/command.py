@@ -115,13 +115,13 @@ class LaunchCommand(click.Command):
     metavar="N|MIN:MAX",
     help="Replicas of the job. With MIN:MAX, as many as there are hosts for, with the batch of MAX.",
 )
-@click.option("--ranks", type=click.IntRange(1), default=Options.ranks, help="Ranks of each replica.")
+@click.option("--ranks", type=click.IntRange(1), default=Options.ranks, help="Ranks per replica.")
 @click.option(
     "--folder",
     type=click.Path(path_type=Path),
     default=Options.folder,
     metavar="DIRECTORY",
-    help="For the store, journals and checkpoints. The same folder again continues the job.",
+    help="For event logs, checkpoints and the store. Give the same folder to resume the job.",
 )
 @click.option(
     "--begin-with",
@@ -130,14 +130,14 @@ class LaunchCommand(click.Command):
 )
 @click.option("--checkpoints", default="", help="Keep checkpoints in this folder, or at s3://BUCKET/PREFIX.")
 @job_option
-@click.option("--store", default="", help=f"Use this store instead of serving one: {FORMS}.")
+@click.option("--store", default="", help=f"Use this external consensus store: {FORMS}.")
 @click.option(
     "--store-port",
     type=click.IntRange(0, 65535),
     default=0,
     help="Port of the store. 0: any free one; with nodes, --port plus 1.",
 )
-@click.option("--history", is_flag=True, help="Keep all logs, so that fthsdp check can judge a long job.")
+@click.option("--history", is_flag=True, help="Keep all logs, so that fthsdp check works for a long job.")
 @click.option(
     "--rest",
     type=click.FloatRange(0),
@@ -151,7 +151,7 @@ class LaunchCommand(click.Command):
 @click.option(
     "--max-restarts",
     type=click.IntRange(0),
-    help="Restart a replica at most this often in all. A Trainer's preemptions are free. Default: no limit.",
+    help="Most restarts of a replica. With a Trainer, preemptions do not count. Default: no limit.",
 )
 @click.option(
     "--ranks-per-node",
@@ -166,7 +166,7 @@ class LaunchCommand(click.Command):
     help="shrink: without a spare, the replica trains on with fewer ranks until the GPU is back.",
 )
 @click.option("--interface", default="", help="Interface, network or address to listen at; else loopback.")
-@click.option("--port", type=click.IntRange(1, 65534), default=Options.port, help="Where nodes join.")
+@click.option("--port", type=click.IntRange(1, 65534), default=Options.port, help="The port for nodes.")
 @click.argument("command", nargs=-1, metavar="-- SCRIPT [ARGUMENTS]")
 def launch(**options: Any) -> int:
     """Run a training job and restart the replicas that fail. SIGTERM or Ctrl-C saves its state.

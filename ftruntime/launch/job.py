@@ -267,15 +267,18 @@ class LaunchedJob:
         self._config = _noted_config(self._options)
         if self._options.replicas > 1 and self._has_joined and not self._has_said_quorum:
             self._has_said_quorum = True
-            inform(f"min_replicas is {self._config.min_replicas}: the job trains while that many are up")
+            needed = self._config.min_replicas
+            quorum = "1 replica is" if needed == 1 else f"{needed} replicas are"
+            inform(f"training continues while at least {quorum} up (min_replicas is {needed})")
 
     def run(self) -> bool:
         """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
         end."""
         options = self._options
         inform(
-            f"launching {options.job!r}: replicas {options.replicas}, processes in each {options.ranks}, "
-            f"folder {options.folder}, checkpoints in {self._checkpoints}, store at {self._spec.store}"
+            f"launching {options.replicas} replica{'s' * (options.replicas > 1)} x {options.ranks} "
+            f"rank{'s' * (options.ranks > 1)} as {options.job!r}; logs in the folder {options.folder}, "
+            f"checkpoints in {self._checkpoints}, consensus store at {self._spec.store}"
         )
         if self._spec.is_plain:
             inform(UNLIKE_TORCHRUN)
@@ -481,7 +484,11 @@ class LaunchedJob:
             details = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
         if not (self._supervisor.is_ending and state is ProcessState.RESTING):  # it will not be restarted
             log = say if details else inform
-            log(f"replica {replica}, restart {launcher.life(replica)}: {STATE_WORDS[state]}{details}")
+            if restart := launcher.life(replica):
+                log(f"replica {replica}, restart {restart}: {STATE_WORDS[state]}{details}")
+            else:
+                what = " started" if state is ProcessState.RUNNING else f": {STATE_WORDS[state]}"
+                log(f"replica {replica}{what}{details}")
         if has_failed:
             self._doubt_candidate(replica)
         if self._pool is not None and state in FINAL:

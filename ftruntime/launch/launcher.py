@@ -463,7 +463,7 @@ class Launcher:
         self.lost_time.stalls.fault(self._loop.now())
         verdict = self.supervisor.failed(replica.number, end, self._loop.now())
         if end.how in (Ended.KILLED, Ended.HUNG) and not self.supervisor.is_ending:  # no rank can say it
-            say_error(f"replica {replica.number} ends: {with_remedy(end)}")
+            say_error(f"replica {replica.number} failed: {with_remedy(end)}")
         if verdict.bad_node:
             self._hosts.exclude(
                 verdict.bad_node, f"replica {replica.number} keeps failing there: {end.reason}"

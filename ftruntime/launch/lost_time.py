@@ -14,7 +14,7 @@ import msgspec
 
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.observe import say
-from ftruntime.observe.stalls import StallClock
+from ftruntime.observe.stalls import StallClock, cause_words
 from ftruntime.observe.status_text import duration
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
@@ -177,9 +177,9 @@ class LostTime:
             return ""
         total_s = self._useful_s + sum(self.stalls.lost.values())
         causes = sorted(self.stalls.lost.items(), key=lambda cause: -cause[1])[:NAMED_CAUSES]
-        lost = ", ".join(f"{cause} {duration(seconds)}" for cause, seconds in causes if seconds >= 0.5)
-        share = f"trained for {duration(self._useful_s)} of {duration(total_s)}"
-        return f"{share} (goodput {self._useful_s / total_s:.1%})" + (f"; lost: {lost}" if lost else "")
+        why = ", ".join(f"{cause_words(cause)} {duration(lost)}" for cause, lost in causes if lost >= 0.5)
+        share = f"{duration(self._useful_s)} of useful training in {duration(total_s)}"
+        return f"goodput {self._useful_s / total_s:.1%} ({share})" + (f"; time lost: {why}" if why else "")
 
     def store(self, now: float) -> None:
         self._stored_s = now

@@ -16,7 +16,8 @@ PREFIX: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} ([A-Z]+) \[ft
 TRACED_WORDS: Final = {
     r"(it|all replicas) (?:was|were) given notice(?=, and | without a store)": r"\1 got SIGTERM",
     r"it has left a host that was given notice": "it has left a host that got SIGTERM",
-    r"given up after (\d+) lives in a row": r"out of retries after \1 starts in a row",
+    r"given up after 1 lives in a row that failed at once; the last": "out of retries after a failed start",
+    r"given up after (\d+) lives in a row that failed at once": r"out of retries after \1 failed starts",
     r"a later life of this replica": "a later restart of this replica",
     r"(the store that was rebuilt does not know this) life": r"\1 restart",
 }

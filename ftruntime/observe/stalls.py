@@ -18,9 +18,22 @@ PHASES: Final = ("detect", "reconfigure", "retry", "join", "other")
 TOLERANCE: Final = 0.1  # share of a step by which a gap may be longer before its excess counts as lost
 REMEMBERED: Final = 64  # undisturbed steps whose median is the expected one
 MARKS: Final = 256  # kept for one gap; later ones are ignored
+_CAUSE_WORDS: Final = {
+    "start": "start-up",
+    "detect": "failure detection",
+    "reconfigure": "reconfiguration",
+    "retry": "retried steps",
+    "join": "replica rejoining",
+    "missing replicas": "replica down",
+}
 
 # (time, kind, round). "close": the round was closed or given up; "work": one of its gradients is ready.
 Mark: TypeAlias = tuple[float, Literal["fault", "close", "work"], Round]
+
+
+def cause_words(cause: str) -> str:
+    """Return what a message calls a cause of lost time. JSON and metrics have the ``cause`` itself."""
+    return _CAUSE_WORDS.get(cause, cause)
 
 
 def lost_time(

@@ -9,6 +9,13 @@ from pathlib import Path
 from typing import Final
 
 PHASES: Final = ("restart", "script", "warm-up", "join", "catch-up", "gradient")
+_PHASE_WORDS: Final = {
+    "restart": "backoff and process start",
+    "script": "script setup",
+    "join": "rendezvous",
+    "catch-up": "state transfer",
+    "gradient": "first gradient",
+}
 
 
 class StartPhases:
@@ -44,8 +51,8 @@ def failed_at() -> float:
 
 
 def describe_return(replica: int, seconds: Mapping[str, float]) -> str:
-    phases = ", ".join(f"{phase} {value:.2f}" for phase, value in seconds.items())
-    return f"replica {replica} was back after {sum(seconds.values()):.2f} s ({phases})"
+    phases = ", ".join(f"{_PHASE_WORDS.get(phase, phase)} {value:.1f} s" for phase, value in seconds.items())
+    return f"replica {replica} recovered in {sum(seconds.values()):.1f} s: {phases}"
 
 
 def _process_age_s() -> float:

@@ -76,11 +76,12 @@ def connect(where: str, job: str, variables: Mapping[str, str] = os.environ) -> 
             return msgspec.json.decode(content, type=Connect)
         except (OSError, msgspec.MsgspecError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
-            raise ConfigError(f"{path}: {reason}; name the folder of a run of ftruntime.launch") from None
+            raise ConfigError(f"{path}: {reason}; name the --folder of fthsdp launch") from None
     try:
         store = str(parsed(where))
     except ConfigError as error:
-        raise ConfigError(f"{where!r} is not the folder of a run, and as a store: {error}") from None
+        detail = f": {error}" if ":" in where else ""  # without a colon, no address was meant
+        raise ConfigError(f"{where!r} is neither a run folder nor a store's HOST:PORT{detail}") from None
     if not variables.get("FTHSDP_TOKEN"):
         raise ConfigError("FTHSDP_TOKEN is not set: a store answers only who knows the job's token")
     return Connect(store, job, variables["FTHSDP_TOKEN"])

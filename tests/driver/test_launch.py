@@ -49,7 +49,7 @@ def test_a_script_that_fails_at_every_start_is_given_up_with_its_last_error(tmp_
     assert done.returncode == 1
     assert [done.stderr.count(f"reading {life}\n") for life in range(4)] == [2, 2, 2, 0], "it is passed on"
     assert done.stderr.splitlines()[-1].endswith(
-        "the job has failed at replica 0, 1: out of retries after 3 starts in a row that failed at once; "
+        "the job has failed at replica 0, 1: out of retries after 3 failed starts; "
         "the last: rank 0 exited with 1: ValueError: there is no data"
     )
 
@@ -209,7 +209,7 @@ def test_a_store_that_cannot_be_served_ends_the_job_with_the_reason(tmp_path):
         job.fthsdp("launch", "--folder", store.parent, "--replicas", 1, "--tries", 2, "--", script)
         assert job.statuses() == [1]
     assert job.output.splitlines()[-1].endswith(
-        "the job has failed: its store is out of retries after 2 starts in a row that failed at once; the "
+        "the job has failed: its store is out of retries after 2 failed starts; the "
         "last: "
         f"the store stops: {store}/store.wal is not a log of a store: move it away, or name another folder"
     )

@@ -92,7 +92,7 @@ subprocess.run([sys.executable, "-c", f"import time\\nwhile time.time() < {time.
 @pytest.mark.slow
 def test_the_launcher_says_that_it_ignores_a_store_in_its_environment(job):
     job.exit_status(launch(job, "pass", FTHSDP_STORE="127.0.0.1:1"))
-    assert "FTHSDP_STORE is ignored" in job.output and "restart 0: done" in job.output
+    assert "FTHSDP_STORE is ignored" in job.output and "replica 0: done" in job.output
 
 
 @pytest.mark.parametrize(("cpu_s", "computes"), [([2.0] * 8, False), ([0.0] * 7 + [10.0], True)])

@@ -502,7 +502,7 @@ def test_hosts_with_different_numbers_of_ranks_are_all_refused(tmp_path):
     with on_hosts(tmp_path, "", 1) as (job, (head,)):
         other = job.fthsdp(*head.args[len(FTHSDP) : -2], "--node-rank=1", "--nproc-per-node=2", SCRIPT)
         assert [job.exit_status(host) for host in (head, other)] == [2, 2], job.output
-    assert "--nproc-per-node 2" in job.output and "running" not in job.output
+    assert "--nproc-per-node 2" in job.output and "replica 0 started" not in job.output
 
 
 @pytest.mark.slow

@@ -101,6 +101,4 @@ def test_the_error_of_a_script_keeps_its_words():
     error = "ValueError: given up after 3 lives in a row; this lifetime was given notice in a later life"
     assert reworded(error) == error
     reason = RestartPolicy(tries=1).failed(error, at_once=True)
-    assert (
-        reworded(reason) == f"out of retries after 1 starts in a row that failed at once; the last: {error}"
-    )
+    assert reworded(reason) == f"out of retries after a failed start: {error}"

@@ -258,7 +258,7 @@ def test_settings_are_off_by_default_and_ports_differ_by_process():
 @pytest.mark.parametrize(
     ("where", "code", "word"),
     [
-        ("nowhere", 2, "not the folder of a run"),
+        ("nowhere", 2, "neither a run folder"),
         (".", 2, "connect.json"),
         ("127.0.0.1:1", 1, "does not answer"),
     ],

@@ -19,4 +19,4 @@ def test_the_phases_add_up_to_the_time_since_the_failure_and_only_a_return_is_sh
     first = {phase: 9.0 for phase in PHASES[1:]}
     rows = [{"replica": 0, "start_seconds": first}, {"replica": 1, "start_seconds": start.seconds}]
     (line,) = remarks({"replicas": rows})
-    assert line.startswith("replica 1 was back after 2.50 s (restart 0.25, script 0.25, warm-up 0.50, ")
+    assert line.startswith("replica 1 recovered in 2.5 s: ") and "warm-up 0.5 s" in line

@@ -45,7 +45,7 @@ def test_the_watchdog_saves_and_ends_a_hang_while_the_launcher_is_down(simulator
 
 def test_the_deadline_for_joining_ends_a_hung_start(simulator):
     outcome = check(simulator, job(fault("hang", point="launcher.start", rank=[0, 0]), until=2))
-    assert times_of(outcome, "replica 0 ends: it has not joined the job")
+    assert times_of(outcome, "replica 0 failed: it has not joined the job")
 
 
 def test_a_finished_job_does_not_wait_for_the_deadline_of_a_hung_start(simulator):

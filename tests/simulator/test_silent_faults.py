@@ -170,7 +170,7 @@ def test_a_restart_that_freezes_before_it_joins_is_ended_within_90_s(simulator):
 def test_a_replica_that_replays_more_slowly_than_the_other_trains_returns(simulator, settings):
     shape = {"replicas": 2, "fetch_s": 3, "replay_s": 2.5, "settings": settings, "until": 30}
     outcome = check(simulator, job(fault("crash", rank=[1, 0]), **shape))
-    assert times_of(outcome, "replays updates more slowly") and times_of(outcome, "replica 1 was back")
+    assert times_of(outcome, "replays updates more slowly") and times_of(outcome, "replica 1 recovered in")
 
 
 def test_the_only_survivor_is_not_taken_for_stalled_when_the_other_returns_within_its_step(simulator):

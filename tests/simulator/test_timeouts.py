@@ -68,7 +68,7 @@ def test_a_constant_batch_survives_the_loss_of_two_replicas_in_one_step(simulato
 def test_a_finished_job_waits_no_longer_for_a_replica_whose_starts_have_often_hung(simulator):
     hangs = [fault("hang", follows=True, point="launcher.start", rank=[0, 0])] * 3
     outcome = check(simulator, job(*hangs, replicas=2, step_s=50, until=44))
-    first_s, last_s = times_of(outcome, r"restart \d: done")
+    first_s, last_s = times_of(outcome, r"replica \d(, restart \d)?: done")
     assert last_s - first_s < 600
 
 

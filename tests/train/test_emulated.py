@@ -27,7 +27,7 @@ def test_a_model_that_no_machine_here_can_hold_trains_through_a_kill(tmp_path):
         assert job.statuses() == [0], job.output
     said = job.output
     assert re.search(r"emulated: 75\.\d billion parameters; a GPU would hold \d{3}\.\d GB", said)
-    assert "replica 1, restart 1: done" in said and "replica 0, restart 0: done" in said
+    assert "replica 1, restart 1: done" in said and "replica 0: done" in said
     result = check(whole_log(tmp_path))
     assert result.ok, result.failures
     assert result.steps_committed == 14 and result.invariants["gradient"].checked > 0

@@ -25,7 +25,7 @@ def trained(folder, sums, replicas, steps, script=(), killed=True):
             job.crash(1, 0)
         assert job.statuses() == [0], job.output
     said = job.output
-    assert "replica 0, restart 0: done" in said and ("replica 1, restart 1: done" in said) == killed, said
+    assert "replica 0: done" in said and ("replica 1, restart 1: done" in said) == killed, said
     assert all(end_equal(folder / "p.0", folder / f"p.{other}") for other in range(1, replicas))
     log = whole_log(folder)
     result = check(log)

@@ -36,7 +36,7 @@ def own_folder(job: JobSpec) -> str:
     except OSError:  # the path is one of the launcher's host
         folder = Path(tempfile.mkdtemp(prefix=f"{folder.name}-"))
         (folder / "journals").mkdir()
-    inform(f"{job.folder} is not shared with the launcher, so journals and errors stay here, in {folder}")
+    inform(f"{job.folder} is not shared with the launcher, so event logs and errors stay in {folder}")
     return str(folder)
 
 

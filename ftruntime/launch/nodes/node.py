@@ -451,7 +451,8 @@ class Node:
             self._command, self._token, self._address, self._errors, self._warm.start, self._logs
         )
         first = rank_of(work.first)
-        inform(f"node {self.name} runs replica {work.replica}, restart {work.life}, from rank {first}")
+        restart = f", restart {work.life}," if work.life else ""
+        inform(f"node {self.name} runs replica {work.replica}{restart} from rank {first} on")
         self._started = work
         self._has_succeeded = False
         self._steps = partial(ranks.steps, work.replica)
