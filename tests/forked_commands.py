@@ -130,6 +130,8 @@ def _run(program, variables, *streams):
     os.environ.clear()
     os.environ.update(variables)
     tempfile.tempdir = None  # the server has chosen one already
+    for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
+        del sys.modules[name]  # or a job would take these files for its script's, and store their digests
     sys.path[:0] = map(os.path.abspath, _paths(variables))
     arguments = torchrun_arguments((), program)
     if arguments and ranks_program(arguments):
@@ -147,6 +149,7 @@ def _run_rank(program):
 
 
 def _status_of(program):
+    sys.orig_argv[1:] = program
     is_code = program[0] == "-c"
     sys.path.insert(0, "" if is_code else str(home_of(program)))
     return exit_status(partial(_run_code if is_code else run_main, program))

@@ -15,7 +15,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.forks]
 IS_FORK = "import sys; print('torch' in sys.modules)"
 SHOWS = """
 import json, os, sys, beside, listed
-print(json.dumps([__name__, sys.argv, os.getcwd(), dict(os.environ), input(), "torch" in sys.modules]))
+own = sorted(name for name in sys.modules if name.startswith(("tests", "beside")))
+print(json.dumps([__name__, sys.argv, os.getcwd(), dict(os.environ), input(), own, "torch" in sys.modules]))
 sys.exit("the end")
 """
 WAITS = "import os, sys, time; print('waits', 'torch' in sys.modules, flush=True); time.sleep(600)"
