@@ -53,7 +53,7 @@ class ForkedCommands:
     def in_place_of_popen(self, modules=()):
         """Return a context in which ``subprocess`` forks what it can. The servers also import ``modules``."""
         turns = itertools.cycle(range(SERVERS))
-        execute = subprocess.Popen._execute_child
+        execute, client = subprocess.Popen._execute_child, os.getpid()
 
         def fork_or_execute(process, *arguments):
             command, executable, preexec_fn, _, pass_fds, cwd, env, _, _, shell, *pipes = arguments[:16]
@@ -61,7 +61,8 @@ class ForkedCommands:
                 name: os.fspath(value) for name, value in (os.environ if env is None else env).items()
             }
             program = None if shell or executable or preexec_fn or pass_fds else _program_of(command)
-            if not program or _early(variables) != _early(self._variables):
+            # A server works only for the process that has started it, and not for that one's own forks.
+            if not program or os.getpid() != client or _early(variables) != _early(self._variables):
                 return execute(process, *arguments)
             given = (pipes[0], pipes[3], pipes[5])  # the child's ends, or -1 where it inherits ours
             stdin, stdout, stderr = (ours if end == -1 else end for ours, end in enumerate(given))
@@ -98,7 +99,12 @@ def _program_of(command):
         program = words[1:]
     else:
         return None
-    return None if program[:3] in WITH_OWN_SERVERS else program
+    has_code_as_ranks = _has_ranks(program) and "-c" in program  # no warm process can run them
+    return None if program[:3] in WITH_OWN_SERVERS or has_code_as_ranks else program
+
+
+def _has_ranks(program):
+    return any(program[: len(start)] == start for start in WITH_RANKS)
 
 
 def _paths(variables):
@@ -136,8 +142,7 @@ def _run(program, variables, *streams):
     arguments = torchrun_arguments((), program)
     if arguments and ranks_program(arguments):
         os._exit(run_torchrun(arguments, _run_rank))
-    has_ranks = any(program[: len(start)] == start for start in WITH_RANKS)
-    with contextlib.closing(ForkedOrigin()) if has_ranks else contextlib.nullcontext():
+    with contextlib.closing(ForkedOrigin()) if _has_ranks(program) else contextlib.nullcontext():
         status = _status_of(program)
     os._exit(status)
 
