@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-from emulator.rehearsal.summary import FILE, MAIN_SUBSTITUTES
+from emulator.rehearsal.summary import FILE, LIGHT_MODEL, untested
 
 
 def tally(folder: Path) -> Iterator[str]:
@@ -27,4 +27,5 @@ def tally(folder: Path) -> Iterator[str]:
             )
             yield f"  {name:<25}{', '.join(counts)}"
         parts = {each["part"] for run in runs for each in run["substituted"]}
-        yield f"  substituted, and so not tested: {', '.join(p for p in MAIN_SUBSTITUTES if p in parts)}"
+        model = ["your model on placeholder ranks"] if LIGHT_MODEL in parts else []
+        yield f"  Not tested: {', '.join([*untested(parts), *model])}"

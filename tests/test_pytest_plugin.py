@@ -64,7 +64,7 @@ def test_it(crashtest, dry_run):
         (folder / "rehearsal.json").write_text(json.dumps(run))
 """
     output = run_pytest(tmp_path, {"test_it.py": test}, "-pxdist.plugin", "-n1")
-    for text in ("a line of the crash test", "held (2 of 3 runs)", "not tested: CUDA graphs"):
+    for text in ("a line of the crash test", "held (2 of 3 runs)", "Not tested: CUDA graphs"):
         assert output.count(text) == 1, output
 
 

@@ -167,9 +167,9 @@ def on_hosts(options: argparse.Namespace) -> str:
                 submit = ["sbatch", "--wait", "--time=120", "--output=job.txt", "train.sbatch"]
             status = site.start(*hosts[0].enter, *submit, SCRIPT, "--steps=6", **variables).wait()
     report = (folder / "run-rehearsal/report.txt").read_text()
-    counts = [line for line in report.splitlines() if "ran the script" in line]
+    counts = [line for line in report.splitlines() if "ran your script" in line][:1]
     kinds = kinds_in(folder / "run-rehearsal")
-    return f"{''.join(counts)}. The faults were {kinds}, and the exit status was {status}."
+    return f"{''.join(counts)} The faults were {kinds}, and the exit status was {status}."
 
 
 def main() -> None:

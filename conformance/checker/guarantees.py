@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, TypedDict
 
 from ._lost import Span, rounds_text
@@ -12,6 +13,7 @@ HELD: Final = "held"
 VIOLATED: Final = "VIOLATED"
 NOT_EXERCISED: Final = "not exercised"
 NEVER_CHECKED: Final = "NEVER CHECKED"
+_HELD_SO_FAR: Final = f"{HELD} so far"  # a replica was still recovering at the end
 GAPS: Final = "unknown: the log has gaps"
 Counts = Mapping[str, Mapping[str, int]]  # how often each invariant was "checked" and "violated"
 
@@ -54,61 +56,78 @@ class Evidence:
 def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[str, Guarantee]:
     """Return the three guarantees by name. ``is_whole`` is False if the log is known to lack entries."""
 
-    def judged(invariants: tuple[str, ...], exercised: int, checked_on: str, held: str = HELD) -> Guarantee:
+    def judged(
+        invariants: tuple[str, ...], exercised: int, evidence: Callable[[bool], str], held: str = HELD
+    ) -> Guarantee:
+        """``evidence`` says what was examined. It is told whether it may claim that all of that was right."""
         verdict = held if is_whole else GAPS
         if any(counts.get(name, {}).get("violated") for name in invariants):
             verdict = VIOLATED
         elif not exercised:
             verdict = NOT_EXERCISED
+        checked_on = evidence(verdict == held)
+        if verdict == VIOLATED and exercised:  # or the counts would read as those of the violations
+            checked_on = f"in a run of {checked_on}"
         if seen.unjudged_rounds:
             checked_on += f"; {rounds_text(seen.unjudged_rounds)} not judged"
         return Guarantee(verdict=verdict, checked_on=checked_on)
 
-    rounds = f"{seen.commits:,} committed and {seen.aborts:,} aborted rounds, at {seen.ranks_run:,} ranks"
-    if seen.ranks_run < seen.ranks:
-        rounds += f"; the other {seen.ranks - seen.ranks_run:,} were folded and did not run"
-    attempts = seen.recoveries + len(seen.unreturned)
-    partly = f"{HELD} in {seen.recoveries:,} of {attempts:,}" if seen.unreturned else HELD
     return {
         "2PC consistency": judged(
-            ("agreement", "atomicity", "single_lineage", "gradient", "fencing"), seen.commits, rounds
+            ("agreement", "atomicity", "single_lineage", "gradient", "fencing"),
+            seen.commits,
+            partial(_steps, seen),
         ),
         "catch-up convergence": judged(
-            ("convergence", "equality"), seen.recoveries, _recoveries(counts, seen), partly
+            ("convergence", "equality"),
+            seen.recoveries,
+            partial(_recoveries, counts, seen),
+            _HELD_SO_FAR if seen.unreturned else HELD,
         ),
-        "exactly-once data": judged(("exactly_once",), seen.samples, _samples(seen)),
+        "exactly-once data": judged(("exactly_once",), seen.samples, partial(_samples, seen)),
     }
 
 
-def _recoveries(counts: Counts, seen: Evidence) -> str:
+def _counted(count: int, one: str, many: str = "") -> str:
+    return f"{count:,} {one if count == 1 else many or f'{one}s'}"
+
+
+def _steps(seen: Evidence, has_held: bool) -> str:
+    text = f"{_counted(seen.commits, 'step')}{', each all-or-nothing' * has_held}"
+    text += f" on {_counted(seen.ranks_run, 'rank')}"
+    if seen.ranks_run < seen.ranks:
+        text += f" that stood for all {seen.ranks:,}"
+    return f"{text}; {_counted(seen.aborts, 'retry', 'retries')}" if seen.aborts else text
+
+
+def _recoveries(counts: Counts, seen: Evidence, has_held: bool) -> str:
     clauses = []
     if seen.recoveries:
-        clauses.append(f"{seen.recoveries:,} {'recovery' if seen.recoveries == 1 else 'recoveries'}")
+        clauses.append(_counted(seen.recoveries, "recovery", "recoveries"))
+        equal = "bitwise equal across replicas" if has_held else "compared bitwise"
         if not counts["equality"]["checked"]:
-            clauses.append("states were compared by their history, not bitwise")
+            same = "replicas applied the same updates" if has_held else "the updates were compared"
+            clauses.append(f"{same} (audit=True also compares the weights)")
         elif seen.model_positions == seen.positions:
-            clauses.append("the model's state was compared bitwise")
+            clauses.append(f"state {equal}")
         elif seen.model_positions:
-            shards = f"{seen.model_positions:,} of {seen.positions:,} shards"
-            clauses.append(f"the model's state was compared bitwise in {shards}, a stand-in in the others")
+            placeholders = _counted(seen.positions - seen.model_positions, "placeholder")
+            clauses.append(f"state {equal} ({_counted(seen.model_positions, 'real shard')}, {placeholders})")
         else:
-            clauses.append("a stand-in for the model's state was compared bitwise")
+            clauses.append(f"state of a placeholder model {equal}")
     if seen.unreturned:
-        clauses.append(f"replica {', '.join(map(str, seen.unreturned))} had not trained again at the end")
+        clauses.append(f"the run ended before replica {', '.join(map(str, seen.unreturned))} had recovered")
     return "; ".join(clauses) or "no replica had to catch up"
 
 
-def _samples(seen: Evidence) -> str:
+def _samples(seen: Evidence, has_held: bool) -> str:
+    is_fed = seen.fed_samples == seen.samples and not (seen.lacks_loaders or seen.is_stream)
+    text = f"{seen.samples:,} {'positions in a stream' if seen.is_stream else 'samples'}"
+    text += f", each {'trained' if is_fed else 'assigned'} once" if has_held else ""
     if seen.lacks_loaders and seen.fed_samples:
-        what = "positions in a stream" if seen.is_stream else "samples"
-        limit = "; not which rows of the dataset it put there" if seen.is_stream else ""
-        return f"{seen.samples:,} {what} as dealt, {seen.fed_samples:,} of them from a loader{limit}"
-    if seen.is_stream:
-        return f"{seen.samples:,} positions in a stream; not which rows of the dataset the loader put there"
-    if seen.fed_samples == seen.samples:
-        return f"{seen.samples:,} samples, as each rank was fed them"
-    if seen.fed_samples:
-        return (
-            f"{seen.samples:,} samples: {seen.fed_samples:,} as each rank was fed them, the rest as planned"
-        )
-    return f"{seen.samples:,} samples, as dealt to replicas; not how a replica's ranks split them"
+        text += f"; your script's ranks loaded {seen.fed_samples:,} of them"
+    elif seen.fed_samples and not (is_fed or seen.is_stream):
+        text += f"; {seen.fed_samples:,} were checked per rank, the rest per replica"
+    elif not (is_fed or seen.is_stream):
+        text += "; checked per replica, not per rank"
+    return f"{text}; which dataset rows they held was not checked" if seen.is_stream else text

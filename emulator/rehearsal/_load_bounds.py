@@ -29,13 +29,13 @@ MEASURES: Final = {
     "follower_requests": "requests to the store from ranks other than leaders",
     "store_bytes": "bytes to and from the store",
     "rank_messages": "messages at the busiest rank",
-    "rank_descriptors": "descriptors at the busiest rank",
+    "rank_descriptors": "file descriptors at the busiest rank",
     "messages": "messages at all ranks",
-    "message_bytes": "bytes of messages at all light ranks",
-    "descriptors": "descriptors at all ranks",
+    "message_bytes": "bytes of messages at all placeholder ranks",
+    "descriptors": "file descriptors at all ranks",
     "new_connections": "new connections at all ranks",
     "follower_files": "files opened by ranks other than leaders",
-    "checkpoint_reads": "reads in checkpoints by light ranks",
+    "checkpoint_reads": "reads in checkpoints by placeholder ranks",
     "leader_files": "files written by leaders",
     "polls": "polls of the store a second",
     "heartbeats": "heartbeats a second at the busiest rank",
@@ -68,10 +68,10 @@ class Load(msgspec.Struct, frozen=True):
         if save := self.figures.get("save"):
             parts.append(f"{save['files'].count:,} files a save")
         if missing := [when for when in WHEN if when not in self.figures]:
-            parts.append(f"no {' or '.join(missing).replace('step', 'undisturbed step')} judged")
-        verdict = "OVER its bounds" if any(self.problems()) else "within bounds"
+            parts.append(f"no {' or '.join(missing).replace('step', 'undisturbed step')} was measured")
+        verdict = "OVER the bounds" if any(self.problems()) else "within the bounds"
         return (
-            f"load: fthsdp's own code in the ranks is {verdict} ({', '.join(parts)}); "
+            f"load: fthsdp's own traffic and files are {verdict} of its design ({', '.join(parts)}); "
             "not counted: the script, the launcher, and most reads of files"
         )
 
@@ -99,8 +99,9 @@ class Load(msgspec.Struct, frozen=True):
                 yield f"load, {words}: {', '.join(cells)}"
         yield (
             "load not counted: the launcher and the nodes, the model's bytes and collectives, the script's "
-            "own files and connections, and a killed rank's last step; a light rank saves one file, and a "
-            "real one a few; timing decides the polls, the heartbeats, and how many leaders try to commit"
+            "own files and connections, and a killed rank's last step; a placeholder rank saves one file, "
+            "and a real one a few; timing decides the polls, the heartbeats, and how many leaders try to "
+            "commit"
         )
 
 

@@ -14,6 +14,7 @@ LONGEST_RUN_STEPS = 1_000_000  # Growth that does not fill the GPU in so many st
 MEASURED_STEPS = 3  # from the step that ran out of memory
 ROUNDING = 0.02  # Blocks split otherwise without a limit, so that run counts even with a slightly lower peak.
 NAMED_PURPOSES = 3
+WHOLE_PROGRAM = "this covers the program to its end"
 
 
 class Fit(NamedTuple):
@@ -21,12 +22,19 @@ class Fit(NamedTuple):
 
     fits:     None if the rehearsal cannot tell
     caveats:  what the answer covers, and the reasons why the real run may need more
+    need:     how much of a GPU's memory a program that fits takes, as "1.31 GiB of 79.00 GiB"
     """
 
     fits: bool | None
     spare_bytes: int | None
     verdict: str
     caveats: tuple[str, ...] = ()
+    need: str = ""
+
+    @property
+    def doubts(self) -> list[str]:
+        """The ``caveats`` that limit the answer."""
+        return [caveat for caveat in self.caveats if caveat != WHOLE_PROGRAM]
 
     @property
     def line(self) -> str:
@@ -101,7 +109,7 @@ def judge(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained
     elif any(usage.retries for usage in usages):
         caveats.append("the allocator has had to empty its cache, so fragmentation may take what is to spare")
     verdict = f"FITS: it needs {taken}, with {format_bytes(spare_bytes)} to spare"
-    return Fit(True, spare_bytes, verdict, tuple(caveats))
+    return Fit(True, spare_bytes, verdict, tuple(caveats), taken)
 
 
 def _contents(usage: Usage, spare_bytes: int) -> str:
@@ -127,7 +135,7 @@ def _larger_gpus(usage: Usage) -> str:
 
 
 def _caveats(usages: Sequence[Usage], most: Usage, spare_bytes: int) -> Iterator[str]:
-    yield most.covered or "this covers the program to its end"
+    yield most.covered or WHOLE_PROGRAM
     growth = max(usage.growth_bytes for usage in usages)
     if growth * LONGEST_RUN_STEPS > (spare_bytes if spare_bytes > 0 else most.capacity_bytes):
         full = f", and fills the GPU at about step {most.steps + spare_bytes // growth + 1:,}"

@@ -16,11 +16,14 @@ from typing import Final, NamedTuple
 import msgspec
 
 from faultinject import kind_of
+from faultinject.run_faults import FETCH_POINTS, RESTORE_POINTS, START_POINTS
 from ftruntime.limits import hang_seconds
 from ftruntime.log.noted_config import CONFIG, noted_config
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Commit
 
+from ._fault_words import in_words, replicas_hit
+from ._story import EVENTS, Event, Injected, timed
 from .faults import struck_file
 from .report import append_line
 from .settings import Rehearsal
@@ -30,8 +33,9 @@ COMMITS: Final = "lives/commits"
 STALL: Final = "lives/stall"
 OUTPUT: Final = "output.log"  # of the launcher, the nodes and the ranks
 LINE_S: Final = 15.0  # between lines of progress, where there is no terminal for a bar
-BAR_COLUMNS: Final = 16
+BAR_COLUMNS: Final = 10
 PLACING_S: Final = 60.0
+OUTSIDE_STEPS: Final = (*START_POINTS, *FETCH_POINTS, *RESTORE_POINTS)
 
 
 class Progress(NamedTuple):
@@ -88,7 +92,7 @@ class ProgressWatch:
         self._progress: Progress | None = None
         self._patience_s = 0.0  # unknown until a rank has made its Trainer
         self._earlier_config = self._config_version()  # of an earlier launch in this folder
-        for name in (PROGRESS, COMMITS, STALL):
+        for name in (PROGRESS, COMMITS, STALL, EVENTS):
             (rehearsal.folder / name).unlink(missing_ok=True)
 
     def look(self) -> str:
@@ -126,7 +130,14 @@ class ProgressWatch:
 
     def say(self, event: str) -> None:
         self.clear()
-        _write(f"{time.monotonic() - self._began:4.0f} s  {event}\n")
+        self._shown = time.monotonic()
+        _write(timed(self._shown - self._began, f"{event}\n"))
+
+    def _tell(self, event: Event) -> None:
+        """Show ``event``, and keep it for the report."""
+        self.say(event.words)
+        with contextlib.suppress(OSError):
+            append_line(self._rehearsal.folder / EVENTS, event)
 
     def clear(self) -> None:
         """Take the progress bar off the terminal."""
@@ -141,17 +152,28 @@ class ProgressWatch:
         if self._has_bar:
             step, until, *_ = self._progress or Progress(0, 0, {})
             done = "#" * (BAR_COLUMNS * step // until if until else 0)
-            self._draw(f"{now - self._began:4.0f} s  [{done:-<{BAR_COLUMNS}}] {self._state()}")
+            self._draw(timed(now - self._began, f"[{done:-<{BAR_COLUMNS}}] {self._state()}"))
         elif now >= self._shown + LINE_S:
-            self._shown = now
             self.say(f"progress: {self._state()}")
 
     def _show_faults(self) -> None:
-        for index in range(len(self._rehearsal.faults)):
+        shape = self._rehearsal.shape
+        for index, fault in enumerate(self._rehearsal.faults):
             file = struck_file(self._rehearsal.folder, index, "anywhere")
-            if index not in self._injected and file.exists():
-                self._injected.add(index)
-                self.say(f"fault: {file.read_text()}")
+            if index in self._injected or not file.exists():
+                continue
+            self._injected.add(index)
+            try:
+                rank, point, step = msgspec.structs.astuple(
+                    msgspec.json.decode(file.read_bytes(), type=Injected)
+                )
+            except msgspec.MsgspecError:  # an earlier launch, of an earlier release, has left it
+                continue
+            if point in OUTSIDE_STEPS:  # a process without a state does not know the job's step
+                step = self._commit.step if self._commit else 0
+            replicas = replicas_hit(fault, shape)
+            words, name = in_words(fault, shape, rank, point), f"{kind_of(fault)} at {point}"
+            self._tell(Event(time.monotonic() - self._began, step, "fault", words, replicas, name))
 
     def _show_recoveries(self, commit: Commit) -> None:
         """Count as the checker does: a replica that fails again before its first commit has not recovered."""
@@ -159,10 +181,14 @@ class ProgressWatch:
         if not commit.contributors or (before is not None and commit.round <= before.round):
             return
         self._commit = commit
+        has_survivors = before is not None and not set(before.contributors).isdisjoint(commit.contributors)
         for member in commit.contributors:
             was_out = member.replica in self._has_trained or (member.incarnation > 1 and self._injected)
             if was_out and (before is None or member not in before.contributors):
-                self.say(f"recovery: replica {member.replica} trains again from step {commit.step - 1}")
+                how = "has caught up" if has_survivors else "has restarted"
+                words = f"replica {member.replica} {how} and trains again"
+                seconds = time.monotonic() - self._began
+                self._tell(Event(seconds, commit.step - 1, "recovery", words, [member.replica]))
             self._has_trained.add(member.replica)
 
     def _config_version(self) -> int:
@@ -180,9 +206,10 @@ class ProgressWatch:
         if self._progress is None:
             return f"{rehearsal.shape.ranks:,} ranks are starting"
         step, until, replicas, _ = self._progress
-        faults = f", {len(self._injected)} of {len(rehearsal.faults)} faults" if rehearsal.faults else ""
-        end = f" of {until}" if until else ""
-        return f"{step}{end} steps done, {len(replicas)} of {rehearsal.replicas} replicas{faults}"
+        faults = f", {len(self._injected)}/{len(rehearsal.faults)} faults injected"
+        end = f"/{until}" if until else ""
+        up = f"{len(replicas)}/{rehearsal.replicas} replicas up"
+        return f"{step}{end} steps done, {up}{faults if rehearsal.faults else ''}"
 
 
 def _write(text: str) -> None:

@@ -177,7 +177,7 @@ def lines(axes: Axes, found: Sequence[Trial], tokens_given: bool = False) -> Ite
     if not tokens_given and any(trial.step and "collectives" in trial.step.busy_seconds for trial in passed):
         yield "tokens are counted as if each rank had its own batch; if ranks share one, give --tokens"
     if parts := dict.fromkeys(each["part"] for trial in found for each in trial.summary["substituted"]):
-        yield f"substituted (a run without --vary says how): {'; '.join(parts)}"
+        yield f"Not tested: {', '.join(parts)}. A run with --folder DIR reports what ran instead."
 
 
 def _findings(trial: Trial, faster: Sequence[Trial]) -> Iterator[str]:

@@ -17,10 +17,10 @@ FILE = "operations.json.xz"
 _PART = "operations-of-"
 FAMILY_NAMES = {
     "products": "matmuls",
-    "memory": "kernels that memory limits",
+    "memory": "memory-bound kernels",
     "collectives": "communication",
     "guessed": "work whose cost is guessed",
-    HOST: "the host's launching of kernels",
+    HOST: "kernel launches",
     WAITING: "waiting for other ranks",
 }
 MAX_GUESSES = 4
@@ -71,7 +71,7 @@ def headline(step: Prediction | None) -> str:
     if step is None:
         return "step time: not predicted, because no torch.optim.Optimizer has stepped twice on a GPU"
     limit = "" if step.limit == "guessed" else f", limited by {FAMILY_NAMES.get(step.limit, step.limit)}"
-    return f"step time: {duration_text(step)}{limit}; {step.guessed_share:.0%} of it is guessed"
+    return f"predicted step time: {duration_text(step)}{limit}; {step.guessed_share:.0%} of it is guessed"
 
 
 def details(step: Prediction, timing: Timing) -> Iterator[str]:
@@ -84,7 +84,8 @@ def details(step: Prediction, timing: Timing) -> Iterator[str]:
         rate = f"{slow:,.0f} to {fast:,.0f}" if step.mostly_guessed else f"{tokens:,.0f}"
         yield f"{rate} tokens a second for each GPU{shared}"
     if guesses := list(step.guessed_seconds.items())[:MAX_GUESSES]:
-        yield f"guessed: {', '.join(f'{s:.2g} s {FAMILY_NAMES.get(name, name)}' for name, s in guesses)}"
+        parts = (f"{s:.2g} s {FAMILY_NAMES.get(name, name)}" for name, s in guesses)
+        yield f"guessed parts of a step: {', '.join(parts)}"
     busy = (f"{s:.2g} s {FAMILY_NAMES.get(family, family)}" for family, s in step.busy_seconds.items())
     yield f"a step's work, which may overlap: {', '.join(busy) or 'none'}"
     if timing.costs.factors:

@@ -22,6 +22,8 @@ from faultinject.run_faults import DISK_KINDS, SCHEDULER_KINDS, WHOLE_JOB_KINDS
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Address
 
+from ._fault_words import in_words
+from ._story import Injected
 from .faults import JOB_KINDS, RANK_KINDS, has_struck, victims
 from .report import append_line
 from .settings import Rehearsal
@@ -62,9 +64,9 @@ class RehearsalInjector(Injector):
         if not super().claim(index, point, step, part):
             return False
         fault = self.faults[index]
-        lasts = "" if fault.duration is None else f" for {fault.duration:g} s"
-        line = "{}{} at rank {}/{}, in {} of step {}".format(fault.kind, lasts, *self.address(), point, step)
-        say(f"fault: {line}")
+        rank = self.address()[1]
+        words = in_words(self.rehearsal.faults[index], self.rehearsal.shape, rank, point)
+        say(f"fault: {words} ({fault.kind} at {point} of step {step})")
         noted: dict[str, Any] = fault if part is None else {"kind": fault.kind, "rank": self.address()}
         every = [{"kind": "crash", "replica": replica} for replica in range(self.rehearsal.replicas)]
         for each in every if fault.kind in (*WHOLE_JOB_KINDS, *SCHEDULER_KINDS) else [noted]:
@@ -72,7 +74,7 @@ class RehearsalInjector(Injector):
         if fault.duration is not None:
             self.log("heal", noted, after_s=fault.duration + (fault.seconds or 0.0))
         draft = struck_file(self.folder, index, f"line-{part}")
-        draft.write_text(line)
+        draft.write_bytes(msgspec.json.encode(Injected(rank, point, step)))
         draft.replace(struck_file(self.folder, index, "anywhere"))
         return True
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 
 import msgspec
@@ -45,19 +45,18 @@ FILE = "rehearsal.json"
 FORMAT = 1
 LAUNCHER_ERROR = re.compile(r" ERROR \[fthsdp launcher\] (.*)")
 LIGHT_MODEL = "the model at ranks without the script"
-MAIN_SUBSTITUTES = (
-    "GPUs",
-    "CUDA kernels",
-    "torch.compile",
-    "CUDA graphs",
-    "NCCL",
-    "FTAR",
-    "RDMA",
-    "gradients",
-    "dcp.save",
-    "folded ranks",
-    LIGHT_MODEL,
-)
+MAIN_SUBSTITUTES = {
+    "GPUs": "GPU code (there is no C++ compiler for the mock)",
+    "CUDA kernels": "CUDA kernels",
+    "torch.compile": "compiled kernels",
+    "CUDA graphs": "CUDA graphs",
+    "NCCL": "NCCL",
+    "FTAR": "the RDMA all-reduce",
+    "RDMA": "RDMA",
+    "gradients": "the values of large gradients",
+    "dcp.save": "dcp.save",
+    "folded ranks": "the ranks that --fold left out",
+}
 
 
 def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
@@ -85,13 +84,14 @@ def rank_counts(rehearsal: Rehearsal) -> dict[str, int]:
 
 
 def ranks_line(rehearsal: Rehearsal) -> str:
+    """Say what the job's ranks have really run."""
     script, driver, nothing = rank_counts(rehearsal).values()
-    where = f" (position {', '.join(map(str, rehearsal.real_ranks))})" if rehearsal.folded else ""
-    nodes = f" on {rehearsal.nodes} nodes" if rehearsal.nodes else ""
-    groups = [f"{script:,} ran the script{where}"]
-    groups += [f"{driver:,} ran the protocol with a stand-in for the model"] if driver else []
-    groups += [f"{nothing:,} were folded and did not run"] if nothing else []
-    return f"{rehearsal.shape.ranks:,} ranks{nodes}: {', '.join(groups)}"
+    if not (driver or nothing):
+        return f"All {script:,} ranks ran your script." if script > 1 else "One rank ran your script."
+    groups = [f"{script:,} rank{'s' * (script > 1)} ran your script"]
+    groups += [f"{driver:,} ran the real protocol on a placeholder model"] if driver else []
+    groups += [f"{nothing:,} were not started (--fold)"] if nothing else []
+    return f"{'; '.join(groups)}."
 
 
 def shard_lines(reports: Sequence[Report]) -> Iterator[str]:
@@ -114,20 +114,23 @@ def shard_lines(reports: Sequence[Report]) -> Iterator[str]:
 def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
     """Yield the lines with the rehearsal's figures. Memory and operations count only processes that were not
     killed."""
-    if rehearsal.folded and reports and not rehearsal.replicas:
-        real = ", ".join(map(str, rehearsal.real_ranks))
-        yield f"ranks: {rehearsal.processes} of {rehearsal.shape.ranks:,} had a process (position {real})"
+    if rehearsal.folded and reports:
+        real = (
+            f"rank {', '.join(map(str, rehearsal.real_ranks))}{' of each replica' * (rehearsal.replicas > 1)}"
+        )
+        nodes = f", on {rehearsal.nodes} nodes" if rehearsal.nodes else ""
+        yield f"ranks: {rehearsal.processes} of {rehearsal.shape.ranks:,} ran your script ({real}){nodes}"
     if usages := usages_in(reports):
         yield from memory_figures(reports)
         computed = sum(usage.computed for usage in usages)
         skipped = sum(usage.skipped for usage in usages)
-        meaning = ", so losses and saved weights are placeholders (--compute-mib)" if skipped else ""
-        yield f"operations: {computed:,} computed, {skipped:,} skipped{meaning}"
+        meaning = " as too large (--compute-mib), so losses and saved weights are fake" if skipped else ""
+        yield f"GPU operations: {computed:,} computed on the CPU, {skipped:,} skipped{meaning}"
     if sizes := largest_sizes(reports):
         gradients = format_bytes(sizes.gradient_bytes)
         state = format_bytes(sizes.state_bytes)
-        how = "with witnesses for large tensors" if sizes.witnessed else "whole"
-        yield f"a rank has {gradients} of gradients and {state} of state; they travelled {how}"
+        how = "one element stood for each large tensor" if sizes.witnessed else "they were sent in full"
+        yield f"a rank has {gradients} of gradients and {state} of state; {how}"
         yield f"a step's matmuls need {sizes.step_s:.2g} s at the GPU's peak rate"
 
 
@@ -137,10 +140,10 @@ def memory_figures(reports: Sequence[Report]) -> Iterator[str]:
         most = max(usages, key=lambda usage: usage.peak_bytes)
         peak = format_bytes(most.peak_bytes)
         capacity = format_bytes(most.capacity_bytes)
-        yield f"GPU memory: at most {peak} of {capacity} allocated, at rank {most.rank}"
+        yield f"peak allocated memory: {peak} of {capacity}, at rank {most.rank}"
         reserved = format_bytes(_most_reserved(usages))
         allowance = format_bytes(allowance_bytes(most.communicators))
-        yield f"at most {reserved} reserved; allow {allowance} more for the CUDA context and NCCL"
+        yield f"peak reserved memory: {reserved}; allow {allowance} more for the CUDA context and NCCL"
         if most.peak_by_purpose:
             yield f"the peak holds: {', '.join(_purposes(most))}"
 
@@ -171,13 +174,14 @@ def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substit
         found = [Substitute("GPUs", "the script ran on CPU tensors, because there is no C++ compiler")]
     if rehearsal.folded and rehearsal.replicas:
         instead = (
-            "16 numbers each, summed by the CPU ring; in collectives, a rank with the script stood for them"
+            "a placeholder of 16 numbers, all-reduced on the CPU; "
+            "in collectives, a rank that ran your script stood for them"
         )
         found.append(Substitute(LIGHT_MODEL, instead))
     if rehearsal.folded and not rehearsal.nodes:
         found.append(Substitute("folded ranks", "taken to need the memory and time of those that ran"))
     if rehearsal.nodes:
-        found.append(Substitute("the rush to the store at a start", "light ranks dialled it a few at a time"))
+        found.append(Substitute("the rush to the store at a start", "placeholder ranks connected in batches"))
     if rehearsal.replicas and rehearsal.timeout_factor != 1:
         found.append(Substitute("timeouts", f"multiplied by {rehearsal.timeout_factor:g}"))
     if not costs_of(model_name(rehearsal.gpus)).checked:
@@ -196,11 +200,19 @@ def parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
         yield from (f"substituted: {each.part}: {each.instead}" for each in substitutes(rehearsal, reports))
 
 
-def substitutes_line(rehearsal: Rehearsal, reports: Sequence[Report]) -> str:
-    """Return one line on the substitutes, which names those that limit the verdict most."""
-    names = list(dict.fromkeys(each.part for each in substitutes(rehearsal, reports)))
-    named = [name for name in names if name in MAIN_SUBSTITUTES]
-    return f"substituted, and so not tested: {', '.join(named)}, and {len(names) - len(named)} more"
+def untested(parts: Collection[str]) -> list[str]:
+    """Return what a user calls those of the substituted ``parts`` that limit the guarantees most."""
+    return [words for part, words in MAIN_SUBSTITUTES.items() if part in parts]
+
+
+def substitutes_line(rehearsal: Rehearsal, reports: Sequence[Report], has_report: bool = True) -> str:
+    """Return the one line that says what was not tested. Without a report, it names every part."""
+    parts = dict.fromkeys(each.part for each in substitutes(rehearsal, reports))
+    if not has_report:
+        named = ", ".join(MAIN_SUBSTITUTES.get(part, part) for part in parts)
+        return f"Not tested: {named}. Give --folder DIR for a report on what ran instead."
+    speed = ["speed"] if rehearsal.replicas else []
+    return f"Not tested: {', '.join([*untested(parts), *speed])}; more in the report."
 
 
 def as_json(
@@ -321,4 +333,4 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
     excused = missed_occasions(rehearsal.folder, rehearsal.faults)
     for index, fault in enumerate(rehearsal.faults):
         if not has_struck(rehearsal.folder, index) and index not in excused:
-            yield f"faults[{index}] ({kind_of(fault)}) never struck: train more steps, or change its onset"
+            yield f"faults[{index}] ({kind_of(fault)}) was not injected: train longer, or move it earlier"

@@ -88,7 +88,7 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, json_file: Path | None,
     from emulator.timing.costs import costs_of
     from faultinject import ScheduleError
 
-    from .run_verdict import carry_out, check_writable
+    from .run_verdict import announce, carry_out, check_writable
 
     choices = Choices(*map(given.pop, Choices._fields))
     check_writable("--json", json_file)
@@ -100,6 +100,7 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, json_file: Path | None,
     except ScheduleError as error:
         raise UserError(str(error)) from None
     click.echo(f"dry run: the job has its own store and checkpoints, in {launch.rehearsal.folder}", err=True)
+    announce(launch.rehearsal)
     timing = Timing(costs_of(model_name(gpus)), parse_gpus(gpus)[0].peak_flops, None, None)
     return carry_out(launch, timing, json_file, keep=True)
 

@@ -7,6 +7,7 @@ import re
 import shutil
 import sys
 import textwrap
+import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -16,12 +17,13 @@ import click
 
 from conformance.checker._lost import rounds_text
 from conformance.checker.guarantees import HELD, NOT_EXERCISED
-from emulator.rehearsal import step_time, summary
+from emulator.gpu.models import model_name
+from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
 from emulator.rehearsal._load_bounds import measured_load
 from emulator.rehearsal.faults import has_struck, missed_occasions, victims
 from emulator.rehearsal.full_scale import write_emulation
-from emulator.rehearsal.memory_fit import mock_error
+from emulator.rehearsal.memory_fit import Fit, mock_error
 from emulator.rehearsal.planning import write_planning
 from emulator.rehearsal.progress import OUTPUT, PROGRESS
 from emulator.rehearsal.report import (
@@ -45,6 +47,7 @@ from .check import CONVERGENCE, judge, limit_convergence
 
 NOT_TESTED: Final = 3  # an exit status
 REPORT: Final = "report.txt"  # in the job's folder
+PREFIX: Final = "dry run: "  # of our lines, where the program prints its own too
 SHOWN_LINES: Final = 20  # of the output of a job that has failed
 NOISE: Final = re.compile(r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[[WI]\d+ |\s*$")
 
@@ -57,15 +60,40 @@ class Checked(NamedTuple):
     violations: Sequence[str] = ()
 
 
+class Result(NamedTuple):
+    """The word that sums a dry run up, and the time that it took."""
+
+    outcome: str
+    seconds: float
+
+    def __str__(self) -> str:
+        return f"{self.outcome} {'in' if self.outcome == 'PASSED' else 'after'} {self.seconds:.0f} s"
+
+
 def check_writable(option: str, file: Path | None) -> None:
     if file and (file.is_dir() or not file.absolute().parent.is_dir()):
         raise ConfigError(f"{option} {file} cannot be written: name a file in a folder that exists")
+
+
+def announce(rehearsal: Rehearsal) -> None:
+    """Say which job with replicas starts. A program without replicas speaks for itself."""
+    if not rehearsal.replicas:
+        click.echo(f"{PREFIX}starting your program on mock GPUs ({rehearsal.gpus})", err=True)
+        return
+    faults = f", with {_counted(len(rehearsal.faults), 'fault')} to inject" if rehearsal.faults else ""
+    size = f"{_counted(rehearsal.replicas, 'replica')} x {_counted(rehearsal.ranks, 'rank')}"
+    click.echo(f"Starting {size} on mock {model_name(rehearsal.gpus).upper()} GPUs{faults}", err=True)
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
 def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None, keep: bool) -> int:
     """Run ``launch``, print its verdict, and return the exit status. With ``keep``, its folder stays."""
     for file in filter(None, (json_file, timing.trace_file)):
         file.unlink(missing_ok=True)  # an earlier result must not pass for this one
+    began_s = time.monotonic()
     status = WRONG
     checked = Checked()
     rehearsal = launch.rehearsal
@@ -83,27 +111,40 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         step = step_time.predict_step(rehearsal.folder, timing, keep)
         fit = summary.fit(rehearsal, reports, failed=status != OK, trained=step is not None)
         is_cut_short = step is None and status != OK and (rehearsal.replicas or Stopped() in reports)
-        answer = [fit.line, *([] if is_cut_short else [step_time.headline(step)])]
-        figures = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
+        answer = [] if is_cut_short else [step_time.headline(step)]
+        details = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
+        if rehearsal.replicas and (step is None or step.mostly_guessed):
+            answer, details = [], [*answer, *details]
         answer += summary.shard_lines(reports)
         if load := measured_load(rehearsal):
-            answer.append(load.headline())
             problems += load.problems()
-            figures += load.lines()
-        details = [*figures, *summary.parts(rehearsal, reports)]
+            details += [load.headline(), *load.lines()]
+        result = Result(_outcome(status, reports, [*problems, *checked.problems]), time.monotonic() - began_s)
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
             write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
             if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
                 settings = write_emulation(rehearsal, sizes)
-                details.append(f"for stalls in virtual time: fthsdp emulate --config {settings}")
+                details.append(f"to see what these faults cost in time: fthsdp emulate --config {settings}")
             answer += summary.memory_figures(reports) if fit.fits is False else ()
+            if status != OK:
+                _show_last_errors(rehearsal.folder)
             if checked.result or status != OK:  # or else the check was refused or interrupted
                 conclude(
-                    rehearsal, reports, checked, status, problems=problems, answer=answer, details=details
+                    rehearsal,
+                    reports,
+                    checked,
+                    result,
+                    fit,
+                    problems=problems,
+                    answer=answer,
+                    details=details,
                 )
+        elif reports:
+            lines = [*problems, "; ".join([f"GPU memory: {fit.verdict}", *fit.doubts]), *answer, *details]
+            _conclude_program(rehearsal, reports, result, lines, keep)
         else:
-            for line in (*answer, *problems, *details) if reports else problems:
-                click.echo(f"dry run: {one_line(line)}", err=True)
+            for line in problems:
+                click.echo(f"{PREFIX}{one_line(line)}", err=True)
     if status and mock_error(reports):
         status = NOT_TESTED
     problems += checked.problems
@@ -113,6 +154,14 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
             summary.as_json(rehearsal, reports, problems, status, step, fit, checked.result, load)
         )
     return status
+
+
+def _outcome(status: int, reports: Sequence[Report], problems: Sequence[str]) -> str:
+    if status and mock_error(reports):
+        return "NOT TESTED"
+    if status and Stopped() in reports and not problems:
+        return "STOPPED"
+    return "FAILED" if status or problems else "PASSED"
 
 
 def check_job(rehearsal: Rehearsal, status: int) -> Checked:
@@ -125,11 +174,11 @@ def check_job(rehearsal: Rehearsal, status: int) -> Checked:
         return Checked()
     if rehearsal.command and summary.largest_sizes(reports) is None:  # a launcher has no command
         raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")
-    click.echo("checking the journals", err=True)
+    click.echo("Checking the event logs", err=True)
     verdict = judge(folder)
     if rehearsal.folded:
         verdict.caveats.append(
-            "only ranks with the script had a data loader; the others were dealt sample numbers"
+            "placeholder ranks have no data loader, so only the indices of their samples were checked"
         )
     verdict.caveats.extend(_missed(rehearsal))
     result = verdict.as_json()
@@ -176,39 +225,85 @@ def _name_witnesses(result: dict[str, Any], reports: Sequence[Report]) -> None:
         limit_convergence(result, HELD, f"{checked_on}; one element stood for each large tensor")
 
 
+def _show_last_errors(folder: Path) -> None:
+    if (folder / OUTPUT).exists():
+        with (folder / OUTPUT).open(errors="replace") as output:
+            last = deque((line for line in output if not NOISE.match(line)), SHOWN_LINES)
+        click.echo(f"The last warnings and errors in {_short(folder / OUTPUT)}:", err=True)
+        click.echo("".join(last), err=True, nl=False)
+
+
 def conclude(
     rehearsal: Rehearsal,
     reports: Sequence[Report],
     checked: Checked,
-    status: int,
+    result: Result,
+    fit: Fit,
     *,
     problems: Sequence[str],
     answer: Sequence[str],
     details: Sequence[str],
 ) -> None:
-    """Print what explains a failure, the ``answer`` on memory and time, and last the guarantees. The
-    ``details`` go only into the ``REPORT``."""
+    """End the story of a job with replicas: its chart, the guarantees, what was real, and the ``result``.
+    The ``REPORT`` repeats that with the faults, and adds the ``details``."""
     folder = rehearsal.folder
-    problems = [*problems, *checked.problems]
-    if status != OK and (folder / OUTPUT).exists():
-        with (folder / OUTPUT).open(errors="replace") as output:
-            last = deque((line for line in output if not NOISE.match(line)), SHOWN_LINES)
-        click.echo(f"the last warnings and errors in {folder / OUTPUT}:\n{''.join(last)}", err=True)
-    lines = [*problems, *checked.violations, *(_missed(rehearsal) if checked.result else ())]
+    chart = _story.chart(folder, rehearsal.replicas)
+    verdicts = checked.result["guarantees"] if checked.result else {}
+    rows = [(name, each["verdict"], each["checked_on"]) for name, each in verdicts.items()]
+    notes = [f"problem: {line}" for line in (*problems, *checked.problems, *checked.violations)]
+    if fit.fits:
+        rows.append(("GPU memory", "fits", "; ".join([f"needs {fit.need} per GPU", *fit.doubts])))
+    elif fit.fits is False or (reports and checked.result):
+        notes.append(f"GPU memory: {fit.line}")
+    notes += [*(_missed(rehearsal) if checked.result else ()), *answer]
     if reports:
-        lines += [summary.ranks_line(rehearsal), *answer, summary.substitutes_line(rehearsal, reports)]
-    with (folder / REPORT).open("a") as file:
-        file.writelines(f"{one_line(line)}\n" for line in (*lines, *details))
-    lines.append(f"{'FAILED' if problems or status != OK else 'PASSED'}, see {folder / REPORT}")
-    for line in lines:
-        click.echo(f"dry run: {one_line(line)}", err=True)
-    if checked.result:
-        click.echo("\n".join(["", *_guarantee_lines(checked.result["guarantees"])]))
+        notes += [summary.ranks_line(rehearsal), summary.substitutes_line(rehearsal, reports)]
+    notes = [one_line(line) for line in notes]
 
+    file = folder / REPORT
+    parts = (
+        [str(result)],
+        _story.event_lines(folder) or ["No fault was injected."],
+        chart,
+        _table(rows, sys.maxsize),
+        notes,
+        ["Details:", *map(one_line, (*details, *summary.parts(rehearsal, reports)))],
+        ["The check of the event logs alone:", file.read_text()] if checked.result else [],
+    )
+    file.write_text("\n\n".join("\n".join(part) for part in parts if part).rstrip() + "\n")
 
-def _guarantee_lines(guarantees: dict[str, dict[str, str]]) -> Iterator[str]:
     columns = max(80, shutil.get_terminal_size().columns) if sys.stdout.isatty() else sys.maxsize
-    width = max(len(each["verdict"]) for each in guarantees.values())
-    for name, each in guarantees.items():
-        start = f"{name:{len(CONVERGENCE)}}  {each['verdict']:{width}}  "
-        yield textwrap.fill(start + each["checked_on"], columns, subsequent_indent=" " * len(start))
+    if chart:
+        click.echo("\n".join(["", *chart]), err=True)
+    if rows:
+        click.echo("\n".join(["", *_table(rows, columns)]))
+    click.echo("\n".join(["", *notes, "", f"{result}. Report: {_short(file)}"]), err=True)
+
+
+def _conclude_program(
+    rehearsal: Rehearsal, reports: Sequence[Report], result: Result, lines: Sequence[str], keep: bool
+) -> None:
+    """Print the verdict on a program without replicas. With ``keep``, write the ``REPORT`` too."""
+    file = rehearsal.folder / REPORT
+    first = f"{result}: no mistake was found" if result.outcome == "PASSED" else str(result)
+    last = summary.substitutes_line(rehearsal, reports, has_report=keep)
+    if keep:
+        every = (first, *lines, *summary.parts(rehearsal, reports))
+        file.write_text("".join(f"{one_line(line)}\n" for line in every))
+        first += f". Report: {_short(file)}"
+    for line in (first, *lines, last):
+        click.echo(f"{PREFIX}{one_line(line)}", err=True)
+
+
+def _table(rows: Sequence[tuple[str, str, str]], columns: int) -> list[str]:
+    """Align each name, its verdict and what that rests on."""
+    width = max((len(verdict) for _, verdict, _ in rows), default=0)
+    lines = []
+    for name, verdict, evidence in rows:
+        start = f"{name:{len(CONVERGENCE)}}  {verdict:{width}}  "
+        lines += textwrap.wrap(start + evidence, columns, subsequent_indent=" " * len(start))
+    return lines
+
+
+def _short(path: Path) -> Path:
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path

@@ -9,6 +9,7 @@ import pytest
 
 from conformance.checker import check
 from conformance.checker.fed import RankSamples, mismatch
+from conformance.checker.guarantees import Evidence, guarantees
 from conformance.checker.reader import LogReader, write
 from conformance.journals import heads
 from fthsdp.commands.check import judge
@@ -54,7 +55,7 @@ def test_exactly_once_is_judged_on_the_fed_samples_also_of_reused_gradients():
     assert repeated.guarantees()["exactly-once data"]["verdict"] == "VIOLATED"
     streamed = check(with_fed(lambda position, ranges: [] if position else ranges, is_stream=True))
     assert streamed.ok and streamed.evidence.fed_samples == 0
-    assert "positions in a stream; not which rows" in streamed.guarantees()["exactly-once data"]["checked_on"]
+    assert "rows they held was not checked" in streamed.guarantees()["exactly-once data"]["checked_on"]
     assert check(good_log()).evidence.fed_samples == 0
 
 
@@ -67,13 +68,34 @@ def test_samples_that_were_dealt_to_ranks_without_a_loader_do_not_count_as_fed()
     result = check([[*meta[:2], meta[2] | {"loaders": [0]}], *entries])
     dealt, fed = result.evidence.samples, result.evidence.fed_samples
     assert result.ok and fed == dealt // meta[2]["samples_per_step"] < dealt
-    assert f"{dealt} samples as dealt, {fed} of" in result.guarantees()["exactly-once data"]["checked_on"]
+    checked_on = result.guarantees()["exactly-once data"]["checked_on"]
+    assert checked_on.startswith(f"{dealt} samples, each assigned once") and f"loaded {fed} of" in checked_on
 
 
 def test_a_replica_that_only_copies_the_state_has_not_recovered():
     result = check(_slow_return(30, level_after=10))
     assert (result.evidence.recoveries, result.evidence.unreturned) == (0, [1])
     assert result.guarantees()["catch-up convergence"]["verdict"] == "not exercised"
+
+
+SEEN = {"ranks": 4, "ranks_run": 4, "positions": 2, "model_positions": 2, "commits": 8, "samples": 64}
+CLAIMS = ("all-or-nothing", "bitwise equal", "assigned once")
+
+
+@pytest.mark.parametrize(("violated", "is_whole"), [(0, True), (1, True), (0, False)])
+def test_only_a_guarantee_that_has_held_claims_that_all_was_right(violated, is_whole):
+    counts = {
+        name: {"checked": 9, "violated": violated} for name in ("agreement", "equality", "exactly_once")
+    }
+    found = guarantees(counts, Evidence(**SEEN, recoveries=2), is_whole)
+    for claim, each in zip(CLAIMS, found.values(), strict=True):
+        assert (claim in each["checked_on"]) == (each["verdict"] == "held") == (is_whole and not violated)
+
+
+def test_an_unfinished_recovery_does_not_read_as_a_violation():
+    counts = {"equality": {"checked": 9, "violated": 0}}
+    found = guarantees(counts, Evidence(**SEEN, recoveries=8, unreturned=[1]))["catch-up convergence"]
+    assert found["verdict"] == "held so far" and "ended before replica 1 had recovered" in found["checked_on"]
 
 
 @pytest.fixture

@@ -35,6 +35,9 @@ def rehearse(options, status, *patterns, faults=()):
     os.chdir(tempfile.mkdtemp(dir=root))
     Path("faults.json").write_text(json.dumps({"schema": 1, "faults": list(faults)}))
 
+    if not re.search("--(folder|replicas|vary) ", options.partition("-- ")[0]):
+        options = f"--folder reported {options}"
+
     def command():
         descriptor = os.open("output", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         for standard in (1, 2):
@@ -57,7 +60,7 @@ def case_collectives_give_the_right_values_in_any_order_of_streams():
 def case_a_small_job_runs_the_runtimes_device_code_through_a_kill_without_a_race():
     rehearse(
         f"--replicas 2 --faults faults.json --order-seed 2 -- {EXAMPLE} --width 8 --length 4 --steps 5",
-        0, "travelled whole", "substituted: FTAR's kernel: a thread",
+        0, "sent in full", "substituted: FTAR's kernel: a thread",
         "real: .*FTAR's native loop", "substituted: RDMA", "PASSED",
         "replica 1, restart 1: done", r"gradient +[1-9]\d* +0 +held",
         faults=[{"kind": "crash", "rank": [1, 1], "step": 1, "point": "apply.begin"}],
@@ -67,8 +70,8 @@ def case_a_small_job_runs_the_runtimes_device_code_through_a_kill_without_a_race
 def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     rehearse(
         f"--replicas 2 --ranks 256 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 5",
-        0, r"512 ranks: 4 ran the script \(position 0, 200\)", "with witnesses", "replica 1, restart 1: done",
-        r"\d\d ran the protocol .*, 4\d\d were folded", r"convergence +1 +0 +held",
+        0, r"4 of 512 ran your script \(rank 0, 200 ", "one element stood", "replica 1, restart 1: done",
+        r"\d\d ran the real protocol .*; 4\d\d were not started", r"convergence +1 +0 +held",
         r"exactly_once +[1-9]\d* +0 +held", r"gradient +[1-9]\d* +0 +held",
         faults=[
             {"kind": "gpu_lost", "host": [1, 25], "step": 1, "phase": "forward"},
@@ -86,7 +89,7 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
 
 
 def case_the_predicted_step_leaves_out_the_audit_of_each_tensor():
-    rehearse(f"--replicas 1 --ranks 8 --fold --folder job -- {EXAMPLE} --steps 4", 0, "with witnesses")
+    rehearse(f"--replicas 1 --ranks 8 --fold --folder job -- {EXAMPLE} --steps 4", 0, "one element stood")
     actions = [action for action, *_ in read_recordings(Path("job/operations.json.xz"))[0].entries]
     *_, begin, end = (at for at, action in enumerate(actions) if action == STEP)
     assert (waits := actions[begin:end].count(SYNC_STREAM)) < 10, waits
@@ -95,7 +98,7 @@ def case_the_predicted_step_leaves_out_the_audit_of_each_tensor():
 def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
     rehearse(
         f"--replicas 2 --ranks 64 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 8",
-        0, "128 ranks: 2 ran the script", "the store ended", "crash at rank 1/50",
+        0, "2 of 128 ran your script", "the store ended", "rank 50 of replica 1 crashes",
         "replica 1, restart 1: done",
         faults=[
             {"kind": "partition", "link": [[0, 40], [1, 40]], "step": 1, "phase": "plan", "duration": 1},
@@ -116,7 +119,7 @@ def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
 def case_a_zombie_is_fenced_and_a_spoilt_gradient_and_a_stuck_loader_do_no_harm():
     rehearse(
         f"--replicas 2 --ranks 1 --faults faults.json -- {EXAMPLE} --width 8 --length 4 --steps 8",
-        0, "zombie at rank 1/0", "replica 1, restart 1: done", r"fencing +[1-9]\d* +0 +held",
+        0, "replica 1 freezes.*zombie at", "replica 1, restart 1: done", r"fencing +[1-9]\d* +0 +held",
         faults=[
             {"kind": "nan_gradient", "rank": [0, 0], "step": 1, "phase": "forward"},
             {"kind": "zombie", "replica": 1, "step": 3, "phase": "backward", "delay": 1},
@@ -130,7 +133,7 @@ def case_a_flipped_bit_in_the_state_shows_in_the_journals():
     might add a step."""
     rehearse(
         f"--replicas 2 --ranks 1 --faults faults.json --folder job -- {EXAMPLE} --width 8 --steps 8",
-        0, "corrupt_parameter at rank 1/0",
+        0, "the parameters of rank 0 of replica 1",
         faults=[{"kind": "corrupt_parameter", "rank": [1, 0], "step": 5, "phase": "forward"}],
     )  # fmt: skip
     assert check(whole_log(Path("job"))).corruptions_seen
@@ -159,7 +162,9 @@ def case_a_shell_script_starts_ranks_with_torchrun_and_they_join_uneven_inputs()
 def case_a_child_runs_the_rehearsed_trainer_and_its_race_can_be_ignored():
     variables = "RANK=0 LOCAL_RANK=0 WORLD_SIZE=1 MASTER_ADDR=127.0.0.1 MASTER_PORT=0"
     child = f"env {variables} {sys.executable} {EXAMPLE} --steps 1 --mistake event"
-    rehearse(f"--ignore-race rehearse.py -- {child}", 0, "with witnesses", "mention rehearse.py were ignored")
+    rehearse(
+        f"--ignore-race rehearse.py -- {child}", 0, "one element stood", "mention rehearse.py were ignored"
+    )
 
 
 def case_an_endless_program_is_stopped_and_its_step_is_predicted():
@@ -174,7 +179,8 @@ def case_an_endless_program_is_stopped_and_its_step_is_predicted():
     rehearse(f"--ranks 1 --steps 3 --folder out -- {root}/endless.py", 0, "step time: ", "MiB parameters")
     step = json.loads(Path("out/rehearsal.json").read_text())["step"]
     assert step["mfu"] * step["seconds"] * 989e12 == pytest.approx(4 * (1 << 16) * 8192**2)
-    assert 0.5 < step["mfu"] < 0.9 and sorted(os.listdir("out")) == ["operations.json.xz", "rehearsal.json"]
+    assert 0.5 < step["mfu"] < 0.9
+    assert sorted(os.listdir("out")) == ["operations.json.xz", "rehearsal.json", "report.txt"]
 
 
 def case_the_predicted_step_of_a_trainer_includes_its_commit():
@@ -201,9 +207,9 @@ def case_a_model_that_has_only_a_config_is_fine_tuned_and_the_answer_comes_first
     program = f"{EXAMPLE.with_name('finetune.py')} --model {root}/model --length 64"
     rehearse(f"--mock-gpu l4 --steps 2 --json out.json -- {program}", 0, "weights of .*model: not downloaded")
     lines = [line for line in Path("output").read_text().splitlines() if line.startswith("dry run: ")]
+    assert lines[1].startswith("dry run: PASSED") and lines[-1].startswith("dry run: Not tested: ")
     assert (
-        re.match(r"dry run: FITS: .* to spare; this covers the first 2 steps", lines[0])
-        and "limited by" in lines[1]
+        re.search(r"FITS: .* to spare; this covers the first 2 steps", lines[2]) and "limited by" in lines[3]
     )
     memory = json.loads(Path("out.json").read_text())["memory"]
     assert memory["peak_by_purpose"]["frozen weights"] // 2 // 10**6 == 604, "the embedding counts once"
@@ -347,7 +353,7 @@ def case_the_folded_roots_of_scatters_and_of_objects_are_unfolded():
         "dist.broadcast_object_list(objects := [f'from {rank}'], src=3)\n"
         "assert (part, objects) == (7 + rank, ['from 3'])\n"
     )
-    rehearse(f"--ranks 4 --fold -- {root}/roots.py", 0, r"3 of 4 had a process \(position 0, 1, 3\)")
+    rehearse(f"--ranks 4 --fold -- {root}/roots.py", 0, r"3 of 4 ran your script \(rank 0, 1, 3\)")
 
 
 def case_imports_see_the_programs_arguments():
@@ -359,7 +365,7 @@ def case_imports_see_the_programs_arguments():
 def case_pipeline_stages_are_unfolded():
     program = HERE / "pipeline_program.py"
     options = "--replicas 1 --ranks 16 --fold --trace step.json --tokens 64"
-    rehearse(f"{options} -- {program}", 0, r"\(position 0, 8\)", "2 steps committed", "tokens a second")
+    rehearse(f"{options} -- {program}", 0, r"\(rank 0, 8\)", "2 steps committed", "tokens a second")
     events = json.loads(Path("step.json").read_text())["traceEvents"]
     assert {event["pid"] for event in events if event["name"] == "send"} == {0, 8}
 
@@ -408,14 +414,16 @@ def case_saves_leave_the_users_checkpoints_alone():
 
 
 def case_a_trainer_runs_folded_without_a_launcher():
-    rehearse(f"--fold -- {EXAMPLE} --width 8 --length 4 --steps 1", 0, "no launcher", "1 of 2 had a process")
+    rehearse(
+        f"--fold -- {EXAMPLE} --width 8 --length 4 --steps 1", 0, "no launcher", "1 of 2 ran your script"
+    )
 
 
 def case_planted_mistakes_are_found():
     for mistake, pattern in {
         "memory": r"failed: OutOfMemoryError: CUDA out of memory.*Rank 0, GPU 0, at \S+rehearse.py:\d+",
         "mesh": r"failed: ConfigError: .*(mesh|ranks)",
-        "event": r"dry run: rank 0/0: race: .*rehearse.py:\d+ .* copy_ at \S+rehearse.py:\d+ on stream",
+        "event": r"problem: rank 0/0: race: .*rehearse.py:\d+ .* copy_ at \S+rehearse.py:\d+ on stream",
         "timeout": r"failed: ConfigError: timeouts.round is 0.5 s, and a step needs 0.857 s",
     }.items():
         rehearse(f"--replicas 1 --fold -- {EXAMPLE} --steps 1 --mistake {mistake}", 1, pattern)

@@ -105,7 +105,7 @@ def test_the_json_of_the_load_keeps_its_released_keys():
 
 def test_the_line_on_load_says_what_it_does_not_count():
     claim, _, uncounted = load_of([Period("step")], Figure(0, 0), CONFIG).headline().partition("not counted")
-    assert "within bounds" in claim and "limit" not in claim + uncounted
+    assert "within the bounds" in claim and "limit" not in claim + uncounted
     assert all(part in uncounted for part in ("script", "launcher", "reads of files"))
 
 

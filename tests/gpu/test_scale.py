@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from hypothesis import given, settings
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from conformance.scale import ScaleConformance
 from conformance.scale.dry_run import DryRun, Outcome
+from emulator.rehearsal._story import Injected
 from emulator.rehearsal.faults import (
     GPU_KINDS,
     check_faults,
@@ -110,7 +112,7 @@ def test_a_terminal_keeps_one_line_for_each_fault_and_recovery(tmp_path, capsys,
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     (tmp_path / "lives").mkdir()
     watch = ProgressWatch(Rehearsal((), "h100", None, 1, None, 2, 1, (0,), (CRASH,), tmp_path), False, True)
-    struck_file(tmp_path, 0, "anywhere").write_text("crash")
+    struck_file(tmp_path, 0, "anywhere").write_bytes(encode(Injected(0, "compute.bucket", 1)))
     # Replica 1 begins step 1 in its second life, and fails again before the commit.
     for step, (life, commits) in enumerate([(1, True), (2, False), (3, True), (3, True)]):
         write_progress(tmp_path, Progress(step, 4, {0: 1, 1: life}))
@@ -120,9 +122,9 @@ def test_a_terminal_keeps_one_line_for_each_fault_and_recovery(tmp_path, capsys,
             write_commit(tmp_path, Commit(step + 1, "", step + 1, members))
     shown = [line.rpartition(" s  ")[2] for line in capsys.readouterr().err.split("\n")]
     assert shown == [
-        "fault: crash",
-        "recovery: replica 1 trains again from step 2",
-        "[############----] 3 of 4 steps done, 2 of 2 replicas, 1 of 1 faults",
+        "step 1  fault: rank 0 of replica 1 crashes in the backward pass",
+        "step 2  recovery: replica 1 has caught up and trains again",
+        "[#######---] 3/4 steps done, 2/2 replicas up, 1/1 faults injected",
     ]
 
 
@@ -309,7 +311,7 @@ def test_the_lines_of_recovery_are_those_that_the_verdict_counts(dry_run, point)
     verdicts = dry_run([EXAMPLE], Schedule(job=SMALL, faults=(CRASH, again)))["check"]["guarantees"]
     output = max(dry_run._folder.glob("*/output.txt"), key=lambda file: file.stat().st_mtime).read_text()
     assert verdicts["catch-up convergence"]["checked_on"].startswith(f"{output.count('recovery: ')} recover")
-    assert "2 ran the script\n" in output
+    assert "All 2 ranks ran your script.\n" in output
 
 
 @pytest.mark.slow

@@ -65,7 +65,7 @@ def test_the_list_says_what_was_not_checked():
     _, unchecked, checked, untrained, tokens, substituted = search.lines({}, found)
     assert "no published run" in unchecked and "no published run" not in checked
     assert "training may need more" in untrained
-    assert "--tokens" in tokens and substituted.endswith(": NCCL")
+    assert "--tokens" in tokens and substituted.startswith("Not tested: NCCL.")
     assert tokens not in search.lines({}, found, tokens_given=True)
 
 
