@@ -58,7 +58,7 @@ def _emulated(job: PlannedJob, hours: float, seeds: int) -> str:
 
 def table(emulate: tuple[float, int] | None = None) -> str:
     """The table as Markdown. ``emulate``: hours and seeds of the emulated runs."""
-    more = (" this runtime |", "---|") if emulate else ("", "")
+    more = (" fthsdp |", "---|") if emulate else ("", "")
     lines = [
         f"| run | GPUs | a failure every | published | computed |{more[0]} difference |",
         f"|---|---|---|---|---|{more[1]}---|",

@@ -38,15 +38,15 @@ def sweep(
     as_json: bool,
     quiet: bool,
 ) -> int:
-    """Judge a job with some of its settings varied, and find the best.
+    """Forecast a job's goodput for several settings, and find the best.
 
     Settings outside plan, shrink and run can be varied; the section is optional. What does not fit is
     reported at once, and everything else is emulated as by "fthsdp validate".
 
     In OUT: sweep.html, with the curves, and sweep.json, the same figures.
 
-    Exit status: 0 some settings are sound; 1 none are, or every combination is a no-go; 2 bad input;
-    130 interrupted with Ctrl-C (the next call goes on from there).
+    Exit status: 0 some combination is a GO; 1 none is; 2 bad input;
+    130 interrupted with Ctrl-C (the next call resumes).
 
     \b
     Examples:

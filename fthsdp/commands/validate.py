@@ -14,12 +14,11 @@ from ..validate.capacity import capacity
 from ..validate.gpu_loss import estimate
 from ..validate.job import PlannedJob
 from ..validate.job_file import read_job
-from ..validate.lanes import Lanes
 from ..validate.options import command_line, folder, run_options, say, tell, with_runs, write_answer
 from ..validate.record import reading
-from ..validate.report import check_libraries, page
+from ..validate.report import check_libraries, page, run_to_draw
 from ..validate.seed import SeedResult, stalled_share
-from ..validate.terminal import ProgressBar, show
+from ..validate.terminal import ProgressBar, not_tested, show
 from ..validate.validate import emulated, tasks_of
 
 SUMMARY, REPORT = "summary.json", "report.html"
@@ -40,19 +39,19 @@ def validate(
     as_json: bool,
     quiet: bool,
 ) -> int:
-    """Will this job survive on its machines, and how much of the time does it train?
+    """Forecast a job's goodput under failures, and say GO or NO-GO. It runs no script.
 
-    JOB_FILE is a job file, or the folder of a dry run (fthsdp run) or of a real run (fthsdp launch).
+    JOB_FILE is a YAML file, or the folder of a dry run (fthsdp run) or of a real run (fthsdp launch).
 
-    First arithmetic: memory, network, catch-up, consensus store, time-outs. If the job does not fit, you get
-    the nearest setting that does. Then the real protocol runs under the job's own failures for hours of
-    virtual time, once for each seed, without the steady steps between them. Each kind of failure also gets a
-    short run of its own. Every run is checked against the invariants.
+    It first calculates whether memory, network, storage and timeouts suffice. If not, it names the nearest
+    setting that works. Then it emulates the real protocol under the job's rate of failures, for hours of
+    virtual time and once for each seed. Each kind of failure also gets a short run of its own.
+    Every run is checked against the invariants.
 
     In OUT: report.html, which works offline; summary.json, the same figures; and seed-0, the run
     directory of the first seed ("fthsdp replay OUT/seed-0").
 
-    Exit status: 0 go; 1 no-go; 2 bad input; 130 interrupted with Ctrl-C (the next call goes on from there).
+    Exit status: 0 go; 1 no-go; 2 bad input; 130 interrupted with Ctrl-C (the same command resumes).
 
     \b
     Examples:
@@ -70,6 +69,8 @@ def validate(
         found, runs = _answer(job, out, jobs, engine, quiet)
         _write(found, runs, out, command_line("validate", job_file, folders, settings))
     tell(found, as_json, show, out / REPORT)
+    if not as_json:
+        say(not_tested(found), out / REPORT)
     return OK if found.go else WRONG
 
 
@@ -89,5 +90,5 @@ def _write(found: Answer, runs: list[SeedResult], out: Path, command: str) -> No
     """Write the summary and the report. Raises OSError."""
     run = found.job.run
     command += f" --seeds {run.seeds} --hours {run.hours:g}" if runs else ""
-    history, lanes = (runs[0].history, runs[0].lanes) if runs else (None, Lanes())
-    write_answer(out, found, SUMMARY, page(found, history, lanes, command), REPORT)
+    history, lanes, which_run = run_to_draw(runs, run.seeds)
+    write_answer(out, found, SUMMARY, page(found, history, lanes, command, which_run), REPORT)

@@ -29,6 +29,7 @@ from .emulated import away_seconds, mtbf_seconds
 from .gpu_loss import GpuLossEstimate, shrunk_share
 from .job import Accept, PlannedJob
 from .job_file import MOST_RUN_HOURS, MOST_RUN_STEPS
+from .labels import label
 from .more_replicas import more_replicas
 from .plan import Plan, plan
 from .record import duration_text, reading
@@ -313,13 +314,15 @@ def _burst_lines(job: PlannedJob, bursts: Sequence[SeedResult]) -> list[str]:
         down = f"{burst.replicas} of {job.layout.replicas} replicas are down"
         stall = duration_text(run.longest_stall_seconds)
         day = burst.end % found.seconds / 86_400  # The log begins again for each part of a larger cluster.
-        lines.append(f"on day {day:,.1f}, {down}, and training stands still for {stall}")
+        lines.append(f"on day {day:,.1f}, {down}, and training pauses for {stall}")
     return lines
 
 
 def _reasons(checks: Sequence[Check]) -> list[str]:
     return [
-        f"{each.name}: {each.why}{f'; {each.mend}' if each.mend else ''}" for each in checks if not each.ok
+        f"{label(each.name)}: {each.why}{f'; {each.mend}' if each.mend else ''}"
+        for each in checks
+        if not each.ok
     ]
 
 
@@ -377,7 +380,7 @@ def _safety_check(
         limit=0,
         unit="failures",
         why="; ".join(wrong)
-        or f"all invariants held, {checked:,} times checked in runs with {failures:,} failures",
+        or f"all invariants held ({checked:,} checks, in runs with {failures:,} injected failures)",
     )
 
 
@@ -399,7 +402,7 @@ def _effective_check(
         used=effective.low,
         limit=least,
         unit="share",
-        why=f"{_training_time_text(job, effective, runs, form)}; {least:{form}} are asked for",
+        why=f"{_training_time_text(job, effective, runs, form)}; required: {least:{form}}",
         mend="; ".join(remedies),
     )
 
@@ -416,13 +419,11 @@ def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedR
     """Return a sentence with the share of time spent training, and the number of failures behind it."""
     struck, hours = sum(len(run.history.strikes) for run in runs), sum(run.seconds for run in runs) / 3600
     if not struck:
-        rare = f"one comes in {mtbf_seconds(job) / 3600:,.0f} hours"
-        found = (
-            f"{effective.mean:.2%} of the time trains by what a restart takes, {effective.low:.2%} at worst"
-        )
-        return f"no failure struck in {hours:,.0f} emulated hours, where {rare}: {found}"
+        rare = f"the MTBF is {mtbf_seconds(job) / 3600:,.0f} hours"
+        found = f"{effective.mean:.2%} ({effective.low:.2%} at worst), estimated from the restart time"
+        return f"{found}: no failure struck in {hours:,.0f} emulated hours, as {rare}"
     spread = f"{effective.low:{form}} to {effective.high:{form}}"
-    return f"{effective.mean:{form}} of the time trains ({spread}, from {struck:,} failures)"
+    return f"{effective.mean:{form}} (95% CI {spread}, from {struck:,} failure{'s' * (struck > 1)})"
 
 
 def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_KindResult]) -> Check:
@@ -430,7 +431,7 @@ def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_K
     longest = max(run.longest_stall_seconds for run in runs)
     if job.layout.replicas == 1:  # also if a failure is unlikely
         longest = max(longest, away_seconds(job))
-    why = f"at worst all replicas stood still for {longest:,.0f} s"
+    why = f"training paused for at most {longest:,.0f} s"
     limit, days = job.accept.longest_stall_seconds, f"{job.plan.days:g} days"
     warning = ""
     if away_seconds(job) > limit:
@@ -443,10 +444,10 @@ def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_K
             break
         if expected > UNLIKELY:
             longest = kind.stall_seconds
-            why = f"at worst all replicas stood still for {stall} ({kind.expected:,.2f} expected in {days})"
+            why = f"training pauses for {stall} (expected {kind.expected:,.2f} times in {days})"
             break
         if kind.stall_seconds > limit:
-            warning = warning or f"they would for {stall}, but that is unlikely in {days}"
+            warning = warning or f"it would pause for {stall}, but that is unlikely in {days}"
     return Check(
         name=LONGEST_STALL,
         ok=longest <= limit,

@@ -27,9 +27,9 @@ def assumptions(job: PlannedJob) -> list[Assumption]:
     every = job.runtime.checkpoint_every
     figures = (
         ("time between failures", duration_text(mtbf_seconds(job)), "failures.mtbf_minutes"),
-        ("restart", duration_text(away_seconds(job)), "failures.restart_seconds"),
-        ("step", duration_text(model.step_seconds), "model.step_seconds"),
-        ("repair", duration_text(_repair_seconds(job)), "failures.repair_hours"),
+        ("restart time", duration_text(away_seconds(job)), "failures.restart_seconds"),
+        ("step time", duration_text(model.step_seconds), "model.step_seconds"),
+        ("repair time", duration_text(_repair_seconds(job)), "failures.repair_hours"),
         ("spare hosts", f"{spares_held(job):,}", "layout.spare_hosts"),
         ("maintenance", f"{job.plan.maintenance_hours:g} h a month", "plan.maintenance_hours"),
         ("checkpoints", f"every {every:,} steps" if every else "none", "runtime.checkpoint_every"),
@@ -62,7 +62,7 @@ def _padding(job: PlannedJob) -> list[tuple[str, str, str]]:
         ("extra power in a padded domain", f"{shrink.extra_power:.0%}", "shrink.extra_power"),
     ]
     if shrink.domain_gpus < job.ranks_per_replica:
-        found.append(("padding one of several domains", "not in this runtime", "shrink.by"))
+        found.append(("padding one of several domains", "not in fthsdp", "shrink.by"))
     return found
 
 

@@ -18,6 +18,7 @@ from ftruntime.protocol.errors import ConfigError
 from .availability import spares_needed
 from .emulated import away_seconds, mtbf_seconds, settings_of
 from .job import GIB, PlannedJob, changed
+from .labels import label
 from .sizes import (
     BACKWARD,
     checkpoint_bytes,
@@ -75,7 +76,9 @@ def gpu_memory(job: PlannedJob, suggest: bool = True) -> Check:
     """Check the peak memory of a GPU."""
     used = gpu_bytes(job) / GIB
     limit = job.accept.memory_share * job.cluster.hbm_gib
-    activations = f"{job.model.activations_gib:,.1f} GiB, {job.source_of('model.activations_gib').kind}"
+    activations = (
+        f"{job.model.activations_gib:,.1f} GiB, {label(job.source_of('model.activations_gib').kind)}"
+    )
     there = job.cluster.hbm_gib
     why = f"shards, gradients and activations ({activations}) take {used:,.1f} GiB of {there:g} GiB"
     mend = ""
@@ -102,7 +105,7 @@ def network(job: PlannedJob, suggest: bool = True) -> Check:
     """Check that the exchange between replicas ends within the backward pass."""
     rings = 2 if job.shrinks else 1  # of a GPU that owns two positions
     used, limit = rings * ftar_seconds(job), BACKWARD * job.model.step_seconds
-    why = f"gradients take {used:,.2f} s between replicas, and the backward pass {limit:,.1f} s"
+    why = f"the all-reduce between replicas takes {used:,.2f} s, the backward pass {limit:,.1f} s"
     needed = job.cluster.nic_gbps * used / limit
     mend = "" if used <= limit or not suggest else _larger_replicas(job, network) or (
         f"set cluster.nic_gbps to {math.ceil(needed)}: a faster network"
@@ -117,8 +120,8 @@ def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
     """Check that a returning replica fetches the state within the steps whose gradient sums it may hold. A
     slower fetch begins again, and the other replicas must then wait for it."""
     used, limit = held_steps(job), most_held_steps(job)
-    fetches = f"a returning replica fetches for {fetch_seconds(job):,.1f} s"
-    why = f"{fetches} and must hold {used} steps; it may hold {limit} steps"
+    transfer = f"a recovering replica's state transfer takes {fetch_seconds(job):,.1f} s"
+    why = f"{transfer}; it buffers the gradients of {used} steps, limit {limit}"
     if limit < job.runtime.window:
         why += " within catch_up.held_bytes"
     mend = "" if used <= limit or not suggest else _catch_up_remedy(job)
@@ -128,9 +131,7 @@ def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
 def tap(job: PlannedJob) -> Check:
     """Check that a step's gradient sums reach a returning replica within a step, or else all must wait."""
     used, limit = tap_seconds(job), job.model.step_seconds
-    why = (
-        f"the gradients of a step of {limit:g} s need {used:,.1f} s on the link of a returning replica's host"
-    )
+    why = f"the gradients of a step of {limit:g} s need {used:,.1f} s to reach a recovering replica's host"
     mend = "" if used <= limit else "set runtime.catch_up to zeros"
     return Check(name="tap", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
 
@@ -190,8 +191,7 @@ def store(job: PlannedJob, suggest: bool = True) -> Check:
     lease = job.runtime.timeouts.get("lease", Timeouts().lease)
     used = job.layout.replicas * (1 / job.model.step_seconds + RENEWALS / lease)
     limit = BUSY * job.cluster.store_writes_per_second
-    leaders = job.layout.replicas
-    why = f"{leaders} leaders write {used:,.2f} times a second, and {limit:,.0f} times are no load"
+    why = f"{used:,.2f} writes/s, limit {limit:,.0f}"
     mend = (
         "" if used <= limit or not suggest else _larger_replicas(job, store) or "use a faster consensus store"
     )
@@ -236,7 +236,7 @@ def notice(job: PlannedJob) -> Check:
         used=used,
         limit=limit,
         unit="s",
-        why=f"a save takes {used:,.1f} s, and SIGTERM leaves {limit:g} s",
+        why=f"a save takes {used:,.1f} s, and the grace period is {limit:g} s",
         mend="" if used <= limit else mend,
     )
 
@@ -246,7 +246,7 @@ def spare_hosts(job: PlannedJob) -> Check:
     emulated runs that start with no broken host are too short to show a shortage."""
     assert job.layout.spare_hosts is not None, "without a number there is always one"
     used, limit = spares_needed(job), job.layout.spare_hosts
-    why = f"up to {used:,} hosts are in repair at a time, and {limit:,} stand by"
+    why = f"up to {used:,} hosts are in repair at a time, and there are {limit:,} spares"
     absorbed = _absorbed_hosts(job)
     if absorbed:
         limit, why = limit + absorbed, f"{why}; shrinking makes up for {absorbed:,} more"
@@ -304,7 +304,7 @@ def timeouts(job: PlannedJob) -> Check:
             why=what.partition(": ")[0],
             mend=mend,
         )
-    why = f"a step of {job.model.step_seconds:g} s fits into a round of {found.round:g} s"
+    why = f"a step of {job.model.step_seconds:g} s fits into its timeout of {found.round:g} s"
     return Check(name="time-outs", ok=True, used=job.model.step_seconds, limit=found.round, unit="s", why=why)
 
 

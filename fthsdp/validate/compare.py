@@ -104,8 +104,8 @@ def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> li
     sources = {
         SYNCHRONOUS: f"Daly's formula; restart {away:,.0f} s, a checkpoint {checkpoint_seconds(job):,.0f} s",
         IN_MEMORY: "a bound: the same with a free checkpoint at every step, the aim of arXiv 2509.16293",
-        PUBLISHED: f"all wait {stall:,.0f} s, one replica is away {away:,.0f} s: notes on arXiv 2602.00277",
-        LIMIT: "a bound: replicas are away as long as emulated here, and nobody waits",
+        PUBLISHED: f"all stall {stall:,.0f} s, a replica is down {away:,.0f} s: notes on arXiv 2602.00277",
+        LIMIT: "a bound: replicas are down as long as emulated here, and the others never stall",
         OURS: "emulated",
     }
     shares = {

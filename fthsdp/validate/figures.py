@@ -14,6 +14,7 @@ from .answer import Answer
 from .availability import INITIAL_WEIGHTS, MAINTENANCE, NO_SPARE, ROLLBACKS
 from .gpu_loss import Curve, GpuLossEstimate
 from .history import CATCHING_UP, DOWN, TRAINING, History, Strike
+from .labels import label
 from .lanes import Lanes
 from .seed import AWAY, SHRUNK
 
@@ -23,8 +24,8 @@ DAY_MINUTES = 24 * 60
 BIN_SECONDS, MOST_BINS = (0.1, 1, 2, 5, 10, 20, 60, 120, 600, 3600), 30
 LEAST_SHARE = 5e-5  # of the time that is worth a bar: 4 s a day
 STATES = {
-    TRAINING: ("trains", "@train"),
-    CATCHING_UP: ("catches up", "@away"),
+    TRAINING: ("training", "@train"),
+    CATCHING_UP: ("starting or recovering", "@away"),
     DOWN: ("down", "@lost"),
 }
 # Groups of published causes. Each has a marker that is distinguishable without colour.
@@ -39,7 +40,7 @@ MARKS = {
 SYMBOLS = ("circle", "square", "x", "diamond", "star", "triangle-up")
 PHASES = {
     "compute": ("compute", "@phase1"),
-    "ftar": ("gradients (FTAR)", "@phase2"),
+    "ftar": ("all-reduce", "@phase2"),
     "vote": ("vote", "@phase3"),
     "quorum": ("write to the store", "@phase4"),
     "commit": ("optimizer", "@phase5"),
@@ -47,16 +48,16 @@ PHASES = {
     "warm-up": ("warm-up and catch-up", "@away"),
 }
 REASONS = {
-    AWAY: "a replica was away",
+    AWAY: "a replica was down",
     SHRUNK: "a replica lacked GPUs",
     NO_SPARE: "waiting for a spare host",
     MAINTENANCE: "maintenance",
-    ROLLBACKS: "going back to a checkpoint",
+    ROLLBACKS: "rollbacks to a checkpoint",
     INITIAL_WEIGHTS: "a replica read the initial weights",
     "detect": "detecting a failure",
-    "reconfigure": "forming a ring",
+    "reconfigure": "reconfiguring the all-reduce",
     "retry": "retrying a step",
-    "join": "a replica came back",
+    "join": "a replica rejoined",
     "other": "slow links or GPUs",
 }
 ROW = 0.75  # height of a bar: without it, plotly fills the room up to the next replica of the same colour
@@ -67,14 +68,14 @@ def systems(found: Answer) -> Figure:
     """Draw the shares of time of each compared system, as stacked bars."""
     rows = found.systems
     kinds = (
-        ("trains", "effective", "@train"),
-        ("a replica is away", "away", "@away"),
-        ("all wait", "stalled", "@lost"),
+        ("goodput", "effective", "@train"),
+        ("replica down", "away", "@away"),
+        ("stalled", "stalled", "@lost"),
     )
     data = [
         {
             "type": "bar", "orientation": "h", "name": name, "marker": {"color": colour},
-            "y": [row.name for row in rows], "x": [100 * getattr(row, key) for row in rows],
+            "y": [label(row.name) for row in rows], "x": [100 * getattr(row, key) for row in rows],
             "text": [_inside(getattr(row, key)) for row in rows], "textposition": "inside",
             "insidetextanchor": "middle", "textangle": 0,
             "hovertemplate": "%{y}: %{x:.1f} %<extra>" + name + "</extra>",
@@ -99,7 +100,7 @@ def waterfall(found: Answer) -> Figure:
         if share >= LEAST_SHARE:
             end -= 100 * share
             rows.append((REASONS[name], end, 100 * share, _a_day(share), _colour(name)))
-    rows.append(("trains", 0.0, trains, f"{trains:.1f} %", "@train"))
+    rows.append(("goodput", 0.0, trains, f"{trains:.1f} %", "@train"))
     data = [{
         "type": "bar", "orientation": "h", "textposition": "auto", "textangle": 0,
         "y": [row[0] for row in rows], "base": [row[1] for row in rows], "x": [row[2] for row in rows],
@@ -122,12 +123,13 @@ def _a_day(share: float) -> str:
 
 def timeline(history: History) -> Figure:
     """Draw each replica's states and faults over one run."""
+    unit, unit_s = ("hours", 3600) if history.seconds > 7200 else ("minutes", 60)
     data = [
         {
             "type": "bar", "orientation": "h", "name": name, "marker": {"color": colour}, "width": ROW,
             "y": [span.replica for span in history.spans if span.state == state],
-            "base": [span.begin / 3600 for span in history.spans if span.state == state],
-            "x": [(span.end - span.begin) / 3600 for span in history.spans if span.state == state],
+            "base": [span.begin / unit_s for span in history.spans if span.state == state],
+            "x": [(span.end - span.begin) / unit_s for span in history.spans if span.state == state],
             "customdata": [_length(span.end - span.begin) for span in history.spans if span.state == state],
             "hovertemplate": "replica %{y}, for %{customdata}<extra>" + name + "</extra>",
         }
@@ -138,22 +140,22 @@ def timeline(history: History) -> Figure:
     for symbol, name in zip(SYMBOLS, MARKS, strict=True):
         marked = [strike for strike in strikes if groups.get(strike.cause, groups["other"]) == name]
         if marked:
-            data.append(_marks(name, symbol, marked))
+            data.append(_marks(name, symbol, marked, unit_s))
     rows: Figure = {"range": [history.replicas - 0.5, -0.5], "title": {"text": "replica"}}
     rows |= {"showgrid": False, "zeroline": False}
     rows["automargin"] = True
     rows |= {"dtick": 1} if history.replicas <= 32 else {}
-    axis = {"title": {"text": "virtual hours"}, "range": [0, history.seconds / 3600], "showgrid": False}
+    axis = {"title": {"text": f"virtual {unit}"}, "range": [0, history.seconds / unit_s], "showgrid": False}
     height = 130 + max(10, min(24, 2000 // history.replicas)) * history.replicas
     return figure(data, height, xaxis=axis, yaxis=rows, barmode="overlay", bargap=0.25)
 
 
-def _marks(name: str, symbol: str, strikes: list[Strike]) -> Figure:
+def _marks(name: str, symbol: str, strikes: list[Strike], unit_s: int) -> Figure:
     return {
         "type": "scatter",
         "mode": "markers",
         "name": name,
-        "x": [strike.at / 3600 for strike in strikes],
+        "x": [strike.at / unit_s for strike in strikes],
         "y": [strike.replica for strike in strikes],
         "text": [escape(strike.cause) for strike in strikes],
         "marker": {"symbol": symbol, "color": "@ink", "size": 8, "line": {"color": "@card", "width": 1.5}},
@@ -231,7 +233,7 @@ def gpu_loss(found: GpuLossEstimate) -> Figure:
         for curve in found.curves
     ]  # fmt: skip
     lowest = 100 * min(min(curve.effective) for curve in found.curves[1:])  # without spares, restarts reach 0
-    shares = {"title": {"text": "trains"}, "ticksuffix": " %", "automargin": True}
+    shares = {"title": {"text": "goodput"}, "ticksuffix": " %", "automargin": True}
     shares["range"] = [max(0.0, 100 - 1.3 * (100 - lowest)), 100]
     return figure(data, 520, xaxis={"title": {"text": "failures a day"}}, yaxis=shares, hovermode="x unified")
 

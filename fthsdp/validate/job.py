@@ -37,7 +37,7 @@ class Cluster(Section, frozen=True, kw_only=True):
     hbm_gib:                   A GPU has this much memory.
     host_memory_gib:           A host has this much memory.
     nic_gbps:                  Each GPU exchanges gradients at this rate.
-    host_gbps:                 Each host fetches the state of a returning replica at this rate.
+    host_gbps:                 Each host fetches the state of a recovering replica at this rate.
     store_writes_per_second:   The consensus store accepts this many writes in a row each second.
     """
 
@@ -94,7 +94,7 @@ class Layout(Section, frozen=True, kw_only=True):
 class Runtime(Section, frozen=True, kw_only=True):
     """This section has the settings of the [runtime](timeouts.md).
 
-    catch_up:            A returning replica sends `zeros`, as on GPUs, or is sent the gradients (`tap`).
+    catch_up:            A recovering replica sends `zeros`, as on GPUs, or is sent the gradients (`tap`).
     gradient_retention:  Gradients wait in this memory for a retry of their step.
     batch:               While a replica is away, steps are smaller (`elastic`) or take longer (`constant`).
     microbatches:        A step has this many forward passes.
@@ -103,7 +103,7 @@ class Runtime(Section, frozen=True, kw_only=True):
     wire_dtype:          Gradients travel as float32 (`same`), or rounded to half that size.
     chunk_mib:           Gradients travel in chunks of this size.
     slots:               This many chunks may be under way between two neighbours.
-    window:              A returning replica may hold the reduced gradients of this many steps.
+    window:              A recovering replica may hold the reduced gradients of this many steps.
     held_gib:            Each of its GPUs may hold this much of them on the host. The default is a Trainer's.
     timeouts:            Timeouts are given in seconds by name, as in `{chunk: 15}`.
     """

@@ -41,13 +41,13 @@ OWN: dict[str, Callable[[Path], bool]] = {
     "sweep.json": lambda path: _contains(path, b'"schema":', b'"axes":', b'"points":'),
 }
 HELP = {
-    "from": "The folder of a dry run or of a real run, for the figures that are not typed. Repeatable.",
+    "from": "The folder of a dry run or of a real run, for figures that the job file lacks. Repeatable.",
     "set": "A key of the job file and its value, as model.step=20s. It wins over the file. Repeatable.",
-    "seeds": "How many runs.  [default: the job file's run.seeds]",
-    "hours": "Virtual hours of each.  [default: the job file's run.hours]",
-    "jobs": "Processes.  [default: one a processor]",
+    "seeds": "Number of emulated runs.  [default: the job file's run.seeds]",
+    "hours": "Virtual hours of each run.  [default: the job file's run.hours]",
+    "jobs": "Processes.  [default: one per CPU]",
     "engine": "Where runs happen.",
-    "out": "Folder for report and runs; what an earlier call did for the same job is used again.",
+    "out": "Folder for the report and the runs. Earlier runs of the same job are reused.",
     "json": "One JSON object on standard output, and nothing else.",
     "quiet": "No progress.",
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import date
 from importlib.resources import files
 from typing import Any, NamedTuple
@@ -15,10 +16,13 @@ from ftruntime.protocol.errors import ConfigError
 from . import figures
 from .answer import LONGEST_STALL, Answer, median_of
 from .emulated import away_seconds
-from .history import DOWN, History
+from .history import History
 from .job import PlannedJob
+from .labels import label
 from .lanes import Lanes
-from .record import rate_text
+from .record import duration_text, rate_text
+from .seed import SeedResult
+from .spread import percent_format
 from .terminal import basis, decision, headline
 
 
@@ -39,7 +43,25 @@ def check_libraries() -> None:
         raise ConfigError(f'the report needs {error.name}; pip install "fthsdp[validate]"') from None
 
 
-def page(found: Answer, history: History | None, lanes: Lanes, command: str) -> str:
+def run_to_draw(runs: Sequence[SeedResult], seeds: int) -> tuple[History | None, Lanes, str]:
+    """Return the timelines of the first of ``runs`` in which a replica fails, and a sentence that says which
+    run that is. The first ``seeds`` of them have the job's own rate of failures."""
+    number = next((number for number, run in enumerate(runs) if run.lanes.slices), None)
+    if number is None:
+        number = next((number for number, run in enumerate(runs) if _has_failure(run.history)), 0)
+    which = (
+        f"This is run {number + 1} of {seeds}, at the job's own rate of failures."
+        if number < seeds
+        else "No replica failed at the job's own rate of failures, so this run had failures forced on it."
+    )
+    return (runs[number].history, runs[number].lanes, which) if runs else (None, Lanes(), "")
+
+
+def _has_failure(history: History) -> bool:
+    return any(strike.replica >= 0 for strike in history.strikes)
+
+
+def page(found: Answer, history: History | None, lanes: Lanes, command: str, which_run: str = "") -> str:
     """Return the report as HTML. ``history`` and ``lanes`` are the timelines of an emulated run, if any."""
     job = found.job
     return rendered(
@@ -54,9 +76,9 @@ def page(found: Answer, history: History | None, lanes: Lanes, command: str) -> 
         decision=decision(found, date.today()),
         effects=EFFECTS,
         tiles=_tiles(found),
-        hours=history.seconds / 3600 if history else 0.0,
+        length=duration_text(history.seconds) if history else "",
+        which_run=which_run,
         gap=_gap(found.gap_seconds),
-        spared=_spared(history) if history else 0.0,
         lanes=lanes,
         amount=_amount,
         command=command,
@@ -85,6 +107,7 @@ def rendered(
         specs=_data(charts),
         figures=charts,
         version=summary.version,
+        label=label,
         job=msgspec.json.format(msgspec.json.encode(job), indent=2).decode(),
         **values,
     )
@@ -98,12 +121,6 @@ def _amount(value: float) -> str:
 def _gap(seconds: float) -> str:
     minutes = seconds / 60
     return f"{minutes:,.0f} minutes" if minutes < 180 else f"{minutes / 60:,.0f} hours"
-
-
-def _spared(history: History) -> float:
-    """Return the share of failures that took no replica down, such as flapping links."""
-    downs = sum(span.state == DOWN for span in history.spans)
-    return max(0.0, 1 - downs / len(history.strikes)) if history.strikes else 0.0
 
 
 def _part(name: str) -> str:
@@ -129,32 +146,34 @@ def _charts(found: Answer, history: History | None, lanes: Lanes) -> dict[str, f
     charts = {
         "systems": figures.systems(found),
         "waterfall": figures.waterfall(found),
-        "timeline": figures.timeline(history),
     }
+    if _has_failure(history):
+        charts["timeline"] = figures.timeline(history)
     if found.gpu_loss:
         charts["gpu_loss"] = figures.gpu_loss(found.gpu_loss)
     if lanes.slices:
         charts["failure"] = figures.around_a_failure(lanes)
     if found.stalls:
-        charts["stalls"] = figures.durations(found.stalls, "all replicas waited for", "@lost")
+        charts["stalls"] = figures.durations(found.stalls, "length of the stall", "@lost")
     if found.catch_ups:
-        charts["catch_ups"] = figures.durations(found.catch_ups, "a return took", "@away")
+        charts["catch_ups"] = figures.durations(found.catch_ups, "length of the recovery", "@away")
     return charts
 
 
 def _tiles(found: Answer) -> list[Tile]:
     memory = next(check for check in found.capacity if check.name == "GPU memory")
-    gib = Tile(f"{memory.used:,.0f} of {found.job.cluster.hbm_gib:.0f}", "GiB of a GPU's memory")
+    gib = Tile(f"{memory.used:,.0f} of {found.job.cluster.hbm_gib:.0f}", "GiB of GPU memory")
     if found.effective is None:
         return [gib]
     mean, low, high = found.effective.mean, found.effective.low, found.effective.high
+    form = percent_format(found.effective, found.job.accept.effective_training_time)
     stalls = (check.used for check in found.acceptance if check.name == LONGEST_STALL)
     seen = [*found.stalls, *(kind.stall_seconds for kind in found.kinds)]
     longest = next(stalls, max([away_seconds(found.job), *seen]))  # one replica waits for its restart
-    returns = Tile(f"{median_of(found.catch_ups) / 60:,.1f} min", "until a new process trains")
+    returns = Tile(f"{median_of(found.catch_ups) / 60:,.1f} min", "until a restarted replica trains")
     return [
-        Tile(f"{mean:.1%}", f"of the time trains; 95 % sure: {low:.1%} to {high:.1%}", "effective.mean"),
-        Tile(f"{longest:,.0f} s", "all replicas waited, at worst"),
+        Tile(f"{mean:{form}}", f"goodput; 95% CI {low:{form}} to {high:{form}}", "effective.mean"),
+        Tile(f"{longest:,.0f} s", "longest stall"),
         Tile(f"{rate_text(86_400 / found.gap_seconds)} a day", "failures"),
         *([returns] if found.catch_ups else []),
         gib,

@@ -34,9 +34,10 @@ class Spread(msgspec.Struct, frozen=True):
 
 
 def percent_format(share: Spread, threshold: float) -> str:
-    """Return a format with enough digits to tell ``threshold`` from the ends of the interval."""
+    """Return a format with enough digits to tell ``threshold`` from the ends of the interval, and the mean
+    from 100 %."""
     ends = {share.low, share.high} - {threshold}
-    for digits in range(1, 15):
+    for digits in range(1 if share.mean < 0.9995 else 2 if share.mean < 0.99995 else 3, 15):
         form = f".{digits}%"
         if all(format(end, form) != format(threshold, form) for end in ends):
             break

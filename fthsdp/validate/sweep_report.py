@@ -20,7 +20,7 @@ def show(swept: Swept, console: Console) -> None:
     from rich.table import Table
 
     table = Table(box=box.SIMPLE)
-    for name in [*(_short(name) for name in swept.axes), "min_replicas used", "trains", "GPU memory", ""]:
+    for name in [*(_short(name) for name in swept.axes), "min_replicas used", "goodput", "GPU memory", ""]:
         table.add_column(name, justify="right" if name else "left")
     for point in swept.points:
         found = point.answer.effective

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from emulator.results.summary import clock
 from faultinject.records.rows import printable
-from ftruntime.compiled import core_in_use
 
 from .answer import Answer, applies
 from .capacity import Check
+from .labels import label
 from .plan import Plan
 from .spread import percent_format
 
@@ -29,7 +29,7 @@ SHORTEN = (
     "This takes long, because every step of every recovery is emulated. Press Ctrl-C and give fewer --hours "
     "or --seeds, or check model.step and failures.mtbf: those of a small trial job make many steps."
 )
-NO_GPU = "No GPU has run this runtime yet."
+NO_GPU = "No GPU has run fthsdp yet."
 MAIN_ASSUMPTIONS = 8  # This many stand in the first lines.
 LONGEST_DAYS = 36_500  # A plan that takes longer gets no end date.
 
@@ -101,13 +101,14 @@ def show(found: Answer, console: Console) -> None:
     """Print the answer: the verdict first, then what it rests on."""
     verdict = "[bold green]GO[/]" if found.go else "[bold red]NO-GO[/]"
     console.print(f"{verdict}  {headline(found)}", soft_wrap=True)
-    for name, text in decision(found, date.today()):
-        console.print(f"  {name}: {text}", soft_wrap=True, markup=False)
-    console.print(f"  {basis(found)}", soft_wrap=True, markup=False)
     for reason in found.reasons:
-        console.print(f"  {reason}", soft_wrap=True, markup=False)
-    for line in found.bursts:
+        console.print(f"  Failed check, {reason}", soft_wrap=True, markup=False)
+    for name, text in decision(found, date.today()):
+        if name != "Assumptions":  # their table follows
+            console.print(f"  {name}: {text}", soft_wrap=True, markup=False)
+    for line in (_examined(found), *found.bursts):
         console.print(f"  {line}", soft_wrap=True, markup=False)
+    console.print()
     console.print(_assumptions(found))
     console.print(_checks([*found.capacity, *found.acceptance]))
     if found.systems:
@@ -116,7 +117,6 @@ def show(found: Answer, console: Console) -> None:
         console.print(_worse(found.plan))
         for line in questions(found):
             console.print(line, soft_wrap=True, markup=False)
-        console.print(f"emulator: {core_in_use()} core")
 
 
 def headline(found: Answer) -> str:
@@ -130,7 +130,7 @@ def headline(found: Answer) -> str:
         return f"{what}: nothing was emulated, since the job does not fit its machines or their failures"
     share, least = found.effective, job.accept.effective_training_time
     form = percent_format(share, least)
-    trains = f"{share.mean:{form}} of the time trains (95 % sure: {share.low:{form}} to {share.high:{form}})"
+    trains = f"goodput {share.mean:{form}} (95% CI {share.low:{form}} to {share.high:{form}})"
     if not found.go and share.low < least <= share.high:
         return f"{what}: the sample is too small to tell whether {least:{form}} is reached; {trains}"
     return f"{what}: {trains}"
@@ -139,12 +139,12 @@ def headline(found: Answer) -> str:
 def decision(found: Answer, today: date) -> list[tuple[str, str]]:
     """Return (label, text) for each fact behind a decision: threshold, days, cost, assumptions and date."""
     accept = found.job.accept
-    limits = [f"at least {accept.effective_training_time:.1%} of the time trains"]
+    limits = [f"goodput of at least {accept.effective_training_time:.1%}"]
     if applies(found.job, "longest_stall_seconds"):
-        limits.append(f"no stall exceeds {accept.longest_stall_seconds:,g} s")
+        limits.append(f"no stall over {accept.longest_stall_seconds:,g} s")
     if applies(found.job, "lost_steps"):
-        limits.append(f"and at most {accept.lost_steps:,} steps are lost")
-    main = (f"{a.name} {a.value} ({a.source.kind})" for a in found.assumptions[:MAIN_ASSUMPTIONS])
+        limits.append(f"at most {accept.lost_steps:,} lost steps" if accept.lost_steps else "no lost step")
+    main = (f"{a.name} {a.value} ({label(a.source.kind)})" for a in found.assumptions[:MAIN_ASSUMPTIONS])
     return [
         ("Threshold", ", ".join(limits)),
         ("Days", _days_text(found)),
@@ -164,8 +164,8 @@ def _days_text(found: Answer) -> str:
     start = found.job.plan.start
     dates = f", from {start} to {start + timedelta(days=days)}" if start and start.year < 9000 else ""
     most = found.plan.days / max(found.effective.low, 1e-6)
-    bound = f" (95 % sure: at most {most:,.1f} days)" if most <= LONGEST_DAYS else ""
-    return f"{days:,.1f} days{bound} for {found.plan.days:g} days of work without failures{dates}"
+    bound = f" (95% CI: at most {most:,.1f} days)" if most <= LONGEST_DAYS else ""
+    return f"{days:,.1f} days{bound} for what takes {found.plan.days:g} days without failures{dates}"
 
 
 def _cost_text(found: Answer) -> str:
@@ -177,7 +177,7 @@ def _cost_text(found: Answer) -> str:
     gpus = f"{24 * bill.days * plan.paid_gpus:,.0f} GPU-hours ({plan.paid_gpus:,} GPUs with spares)"
     storage = f"{plan.storage_tb:,.1f} TB of checkpoints" if plan.storage_tb else "no checkpoints"
     if bill.cost is None:
-        return f"{gpus} and {storage}; set plan.gpu_hour_price for a sum"
+        return f"{gpus} and {storage}; set plan.gpu_hour_price to get a price"
     if plan.storage_tb:
         price = prices.storage_price
         storage += f" at {price:g} per TB and month" if price else " without a price"
@@ -187,18 +187,28 @@ def _cost_text(found: Answer) -> str:
 
 def basis(found: Answer) -> str:
     """Return the note that says whether the forecast comes from arithmetic alone or from emulation."""
+    models = (
+        " The protocol is the real one; "
+        "times of compute, restarts and network are models, as good as the assumptions."
+    )
+    return f"{NO_GPU} {_examined(found)}{models if found.effective else ''}"
+
+
+def not_tested(found: Answer) -> str:
+    """Return the line with which the terminal's answer ends."""
+    protocol = "; the protocol under failures" if found.effective is None else ""
+    return f"Not tested: your script; real GPUs and networks, whose times are modelled{protocol}. {NO_GPU}"
+
+
+def _examined(found: Answer) -> str:
     if found.effective is None:
-        return f"{NO_GPU} This is arithmetic on the job's figures."
+        return "This is arithmetic on the job's figures."
     struck = sum(failures for _, _, failures, _ in found.seeds)
     hours = f"{round(found.virtual_hours, 1):,g} hours"
     if skipped := round(found.skipped_hours, 1):
-        hours += f" ({skipped:,g} of them were steady, and skipped)"
-    kinds = f", and on a run for each kind of failure ({len(found.kinds)})" if found.kinds else ""
-    return (
-        f"{NO_GPU} The forecast rests on {struck:,} emulated failure{'s' * (struck != 1)} in {hours}{kinds}. "
-        "The protocol is the real one; "
-        "times of compute, restarts and network are models, as good as the assumptions."
-    )
+        hours += f" ({skipped:,g} h without events were fast-forwarded)"
+    kinds = f", and on one run for each of {len(found.kinds)} kinds of failure" if found.kinds else ""
+    return f"The forecast rests on {struck:,} emulated failure{'s' * (struck != 1)} in {hours}{kinds}."
 
 
 def questions(found: Answer) -> list[str]:
@@ -207,25 +217,27 @@ def questions(found: Answer) -> list[str]:
     if plan is None:
         return []
     ours, synchronous = plan.bills[-1], plan.bills[0]
-    cost = "" if ours.cost is None or synchronous.cost is None else (
-        f"; cost in your currency: {ours.cost:,.0f}; synchronous {synchronous.cost:,.0f}"
-    )  # fmt: skip
+    other = f"with {label(synchronous.system)}"
+    costs = []
+    if ours.cost is not None and synchronous.cost is not None:
+        costs = [f"cost in your currency: {ours.cost:,.0f} ({synchronous.cost:,.0f} {other})"]
     return [
-        f"{plan.days:g} days of training take {ours.days:,.1f} days; "
-        f"synchronous {synchronous.days:,.1f} days",
-        f"GPU-hours lost: {ours.gpu_hours_lost:,.0f}; synchronous {synchronous.gpu_hours_lost:,.0f}{cost}",
+        f"{plan.days:g} days of training take {ours.days:,.1f} days ({synchronous.days:,.1f} days {other})",
+        f"GPU-hours not spent training, idle spares included: {ours.gpu_hours_lost:,.0f} "
+        f"({synchronous.gpu_hours_lost:,.0f} {other})",
+        *costs,
         f"spare hosts needed: {plan.spare_hosts:,}",
         f"maintenance: {plan.maintenance}",
         f"loss of a building: {plan.building}",
         *([f"placement: {plan.spanning}"] if plan.spanning else []),
         *([f"ring: {plan.ring}"] if plan.ring else []),
-        *([f"storage requests: {plan.requests}"] if plan.requests else []),
+        *([f"requests to an object store: {plan.requests}"] if plan.requests else []),
     ]
 
 
 def _worse(plan: Plan) -> Table:
     table = _table("if things are worse than the job file says")
-    for name in ("", "trains", "at least", ""):
+    for name in ("", "goodput", "95% CI from", ""):
         table.add_column(name, justify="right" if name else "left")
     for each in plan.worse:
         table.add_row(each.what, f"{each.effective:.1%}", f"{each.low:.1%}", "go" if each.go else "no-go")
@@ -239,7 +251,7 @@ def _assumptions(found: Answer) -> Table:
     for name in ("figure", "value", "source", ""):
         table.add_column(name)
     for each in found.assumptions:
-        table.add_row(each.name, each.value, each.source.kind, Text(printable(each.source.note)))
+        table.add_row(each.name, each.value, label(each.source.kind), Text(printable(each.source.note)))
     return table
 
 
@@ -251,18 +263,18 @@ def _checks(checks: Iterable[Check]) -> Table:
         table.add_column(name)
     for each in checks:
         advice = f"; {each.mend}" if each.ok and each.mend else ""  # that of a failure is in the verdict
-        table.add_row(each.name, each.verdict, Text(each.why + advice))
+        table.add_row(label(each.name), each.verdict, Text(each.why + advice))
     return table
 
 
 def _systems(found: Answer) -> Table:
-    table = _table("the same failures")
+    table = _table("compared with other systems, under the same failures")
     table.add_column("system")
-    for name in ("trains", "all wait", "replicas away"):
+    for name in ("goodput", "stalled", "replica down"):
         table.add_column(name, justify="right")
     for each in found.systems:
         shares = (f"{max(0.0, share):.1%}" for share in (each.effective, each.stalled, each.away))
-        table.add_row(each.name, *shares)
+        table.add_row(label(each.name), *shares)
     return table
 
 

@@ -79,6 +79,7 @@ def emulated(
     engine: str,
     on_progress: OnProgress,
 ) -> tuple[Answer, list[SeedResult]]:
-    """Emulate a job that fits its machines, and return the answer and the runs. Raises as ``carry_out``."""
+    """Emulate a job that fits its machines, and return the answer and the runs: first those of the seeds,
+    and last the stress test. Raises as ``carry_out``."""
     results = carry_out(tasks, ResultCache(out / SEEDS), jobs, engine, on_progress)
-    return answer_of(job, checks, results), results[1 : 1 + job.run.seeds]
+    return answer_of(job, checks, results), [*results[1:], results[0]]

@@ -37,9 +37,9 @@ def test_a_good_job_is_a_go():
 @pytest.mark.parametrize(
     "runs, drill, reason",
     [
-        ([run(0, 0.90), run(1, 0.91)], None, "effective training time: 90.5%"),
+        ([run(0, 0.90), run(1, 0.91)], None, "goodput: 90.5%"),
         ([run(0, 0.92), run(1, 0.97)], None, "set run.seeds to 8"),
-        ([*GOOD, run(3, stall=200.0)], None, "longest stall: at worst all replicas stood still for 200 s"),
+        ([*GOOD, run(3, stall=200.0)], None, "longest stall: training paused for at most 200 s"),
         ([*GOOD, run(3, rolled_back=2)], None, "lost steps: 2 committed steps"),
         ([*GOOD, run(3, failures=["agreement: violated"])], None, "safety: seed 3: agreement: violated"),
         (GOOD, run(failures=["fencing: violated"]), "safety: drill: fencing: violated"),
@@ -64,7 +64,7 @@ def test_the_first_line_shows_a_threshold_that_lies_within_the_interval(end, inw
 
     edge = getattr(_answer(*GOOD).effective, end)
     line = first_line(edge + inwards)
-    threshold, _, low, high = map(float, re.findall(r"([\d.]+)%", line))
+    threshold, _, low, high = map(float, re.findall(r"([\d.]+)%(?! CI)", line))
     assert "sample is too small" in line and low < threshold < high
     assert "sample" not in first_line(edge - inwards)
 

@@ -12,7 +12,8 @@ import pytest
 
 from fthsdp.validate.answer import answer
 from fthsdp.validate.capacity import capacity
-from fthsdp.validate.report import page
+from fthsdp.validate.lanes import Lanes
+from fthsdp.validate.report import page, run_to_draw
 from tests.browser import needs_a_browser, opened
 
 from .made_up import GOOD, PAPER, run
@@ -63,6 +64,23 @@ def test_the_reports_figures_equal_those_of_the_summary():
     assert [bar["x"][-1] / 100 for bar in drawn] == pytest.approx(
         [shares["effective"], shares["away"], shares["stalled"]]
     )
+
+
+def _calm():
+    history = msgspec.structs.replace(GOOD[0].history, strikes=[])
+    return run(history=history, lanes=Lanes())
+
+
+@pytest.mark.parametrize("seeds, said", [(3, "run 2 of 3"), (1, "forced")])
+def test_the_timeline_is_of_a_run_with_a_failure(seeds, said):
+    history, lanes, which = run_to_draw([_calm(), *GOOD], seeds)
+    assert (history, lanes) == (GOOD[0].history, GOOD[0].lanes) and said in which
+
+
+def test_no_timeline_is_drawn_if_no_run_has_a_failure():
+    history, lanes, which = run_to_draw([_calm()], 1)
+    text = page(_answer(), history, lanes, "fthsdp validate", which)
+    assert 'id="timeline"' not in text and "timeline" not in json.loads(_Texts(text).found["figures"])
 
 
 @pytest.mark.slow

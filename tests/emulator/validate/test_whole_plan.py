@@ -171,10 +171,9 @@ def test_the_first_lines_have_what_a_decision_needs():
     assert list(lines) == ["Threshold", "Days", "Cost", "Assumptions", "Date"]
     assert "94.0%" in lines["Threshold"] and lines["Date"].startswith("2027-01-02")
     assert lines["Days"].startswith("31.6") and lines["Days"].endswith("from 2027-03-01 to 2027-04-01")
-    assert (
-        "restart 10 min (typed)" in lines["Assumptions"] and "repair 24 h (default)" in lines["Assumptions"]
-    )
-    assert "min_replicas 6" in headline(found) and basis(found).startswith("No GPU has run this runtime")
+    assert "restart time 10 min (given)" in lines["Assumptions"]
+    assert "repair time 24 h (default)" in lines["Assumptions"]
+    assert "min_replicas 6" in headline(found) and basis(found).startswith("No GPU has run fthsdp")
 
 
 @pytest.mark.slow
@@ -183,15 +182,15 @@ def test_amounts_of_time_memory_and_money_have_their_units():
     lines = [text for _, text in decision(found, date(2027, 1, 2))]
     text = "\n".join([*lines, *questions(found), *(check.why for check in found.capacity)])
     for pattern in (
-        "# days (95 % sure: at most # days)",
+        "# days (95% CI: at most # days)",
         "# in your currency for # GPU-hours",
         "at 2 per GPU-hour",
         "at 20 per TB and month",
-        "take # days; synchronous # days",
-        "cost in your currency: #; synchronous #",
+        "take # days (# days with checkpoint and restart)",
+        "cost in your currency: # (# with checkpoint and restart)",
         "GiB of 80 GiB",
         "of a host's 2,048 GiB",
-        "it may hold 64 steps",
+        "steps, limit 64",
     ):
         assert re.search(re.escape(pattern).replace(r"\#", r"[\d,.]+"), text), pattern
 
