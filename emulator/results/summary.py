@@ -13,6 +13,7 @@ import msgspec
 from conformance.checker.guarantees import GAPS, HELD, NEVER_CHECKED, NOT_EXERCISED, VIOLATED, Guarantee
 from faultinject import AnyFault, causes_seen, kind_of
 from ftruntime.compiled import core_in_use
+from ftruntime.observe.stalls import cause_words
 
 from ..config.settings import RunSettings
 from .lost_time import PHASES, Stalls
@@ -22,6 +23,26 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 SCHEMA = 1
+# What a run says nothing about if it has not exercised the invariant.
+_SUBJECTS = {
+    "agreement": "the commit of a step",
+    "atomicity": "that a replica's ranks stay in step",
+    "single_lineage": "that each step is committed once",
+    "equality": "bitwise equality of replicas",
+    "exactly_once": "exactly-once data",
+    "gradient": "gradient values",
+    "convergence": "recovery of a failed replica",
+    "progress": "time limits on progress",
+    "fencing": "fencing of replaced processes",
+    "blast_radius": "fault isolation",
+    "durability": "loss of committed steps",
+    "resources": "memory leaks",
+    "constant_batch": 'batch="constant"',
+    "shrinking": "replicas with fewer GPUs",
+    "going_back": "rollbacks",
+    "same_program": "that replicas run the same program",
+    "whole_checkpoints": "checkpoint integrity",
+}
 
 
 class Counts(Protocol):
@@ -130,7 +151,12 @@ def _by_kind(faults: Sequence[AnyFault]) -> dict[str, int]:
     return dict(sorted(found.items()))
 
 
-def show(summary: Mapping[str, Any], expected: frozenset[str], console: Console) -> None:
+def show(
+    summary: Mapping[str, Any],
+    expected: frozenset[str],
+    console: Console,
+    meanings: Mapping[str, str] | None = None,
+) -> None:
     """Print a run's tables. ``expected`` names the invariants that the run should have exercised."""
     guarantees = summary.get("guarantees", {})
     if guarantees:
@@ -139,32 +165,32 @@ def show(summary: Mapping[str, Any], expected: frozenset[str], console: Console)
     for what, found in (("cause", summary["causes"]), ("kind", summary["faults_by_kind"])):
         if any(found.values()):
             console.print(_faults_table(what, found))
-    console.print(invariants_table(summary["invariants"], expected, guarantees=guarantees))
+    console.print(invariants_table(summary["invariants"], expected, guarantees=guarantees, meanings=meanings))
 
 
 def _run_table(s: Mapping[str, Any]) -> Table:
     table = _table(f"{s['replicas']} replicas x {s['ranks_per_replica']} ranks = {s['ranks']:,} ranks")
     table.show_header = False
     rate = s["virtual_seconds"] / s["wall_seconds"] if s["wall_seconds"] else 0.0
-    table.add_row("min_replicas", f"{s['min_replicas']} (with fewer replicas nobody trains)")
-    table.add_row("steps committed", f"{s['steps_committed']:,} in {s['rounds']:,} rounds")
+    table.add_row("min_replicas", f"{s['min_replicas']} (training pauses while fewer are up)")
+    table.add_row("steps committed", f"{s['steps_committed']:,}")
     table.add_row("virtual time", f"{clock(s['virtual_seconds'])} ({s['step_seconds']:.1f} s a step)")
-    wall = f"{s['wall_seconds']:.1f} s ({rate:,.0f} x), check {s['check_seconds']:.1f} s"
-    table.add_row("wall time", f"{wall}, {core_in_use()} core")
-    table.add_row("peak memory", f"{s['peak_rss_bytes'] / 2**20:,.0f} MiB")
-    table.add_row("messages", f"{s['messages']:,}")
+    wall = f"{s['wall_seconds']:.1f} s ({rate:,.0f} x real time), and {s['check_seconds']:.1f} s to check"
+    table.add_row("wall time", wall)
+    table.add_row("emulator", f"{core_in_use()} core, {s['peak_rss_bytes'] / 2**20:,.0f} MiB of memory")
+    table.add_row("protocol messages", f"{s['messages']:,}")
     if s.get("corruptions_seen"):
-        table.add_row("silent corruptions", f"{s['corruptions_seen']} injected ones seen by the checker")
-    drawn = f" (one in {clock(s['mtbf_seconds'])} on average)" if s["mtbf_seconds"] else ""
+        seen = f"{s['corruptions_seen']} injected and seen by the checker, which is no violation"
+        table.add_row("silent corruptions", seen)
+    drawn = f" (MTBF {clock(s['mtbf_seconds'])})" if s["mtbf_seconds"] else ""
     table.add_row("faults injected", f"{s['faults_injected']:,}{drawn}")
-    table.add_row("effective training time", f"{s['effective_training_time']:.1%}")
+    table.add_row("goodput", f"{s['effective_training_time']:.1%}")
     lost = s["stall_seconds"]
-    if phases := [f"{phase} {seconds:,.1f}" for phase, seconds in lost.items() if round(seconds, 1)]:
-        table.add_row("lost", f"{sum(lost.values()):,.1f} s: {', '.join(phases)}")
+    if phases := [f"{cause_words(phase)} {lost[phase]:,.1f} s" for phase in lost if round(lost[phase], 1)]:
+        table.add_row("stalled", f"{sum(lost.values()):,.1f} s: {', '.join(phases)}")
     if s.get("folded"):
-        table.add_row(
-            "positions run", f"{s['folded']['most_positions']:,} of {s['ranks_per_replica']:,} at most"
-        )
+        simulated = s["folded"]["most_positions"] * s["replicas"]
+        table.add_row("ranks simulated", f"up to {simulated:,}, which stand for all {s['ranks']:,}")
     if s["rolled_back_steps"]:
         table.add_row("steps rolled back", f"{s['rolled_back_steps']:,}")
     table.add_row("trace hash", s["trace_hash"])
@@ -186,7 +212,7 @@ def guarantees_table(guarantees: Mapping[str, Guarantee]) -> Table:
     table = _table("guarantees")
     table.add_column("guarantee", no_wrap=True)
     table.add_column("verdict", no_wrap=True)
-    table.add_column("checked on")
+    table.add_column("what was checked")
     for name, found in guarantees.items():
         table.add_row(name, found["verdict"], found["checked_on"])
     return table
@@ -200,29 +226,39 @@ def invariants_table(
     meanings: Mapping[str, str] | None = None,
 ) -> Table:
     """Tabulate how often each invariant was checked. ``expected`` has those that the run should have
-    exercised, and ``is_whole`` is False if entries of its log are known to be missing. Invariants that were
-    not exercised are only named, and so is convergence if the ``guarantees`` show no recovery. With
-    ``meanings``, each name is explained."""
+    exercised, and ``is_whole`` is False if entries of its log are known to be missing. Those of ``untested``
+    are left out. With ``meanings``, each name is explained."""
     table = _table("invariants")
-    table.add_column("invariant")
-    table.add_column("checked", justify="right")
+    table.add_column("invariant", no_wrap=True)
+    table.add_column("checks", justify="right")
     table.add_column("violated", justify="right")
-    table.add_column("")
+    table.add_column("", no_wrap=True)
     if meanings:
         table.add_column("meaning")
-    has_recovered = not guarantees or guarantees["catch-up convergence"]["verdict"] != NOT_EXERCISED
-    unexercised = []
+    left_out = untested(invariants, expected, guarantees)
     for name, found in invariants.items():
-        text = verdict(name, found, expected)
-        if text == NOT_EXERCISED or (name == "convergence" and text == HELD and not has_recovered):
-            unexercised.append(f"{name} ({meanings[name]})" if meanings else name)
-        else:
+        if name not in left_out:
+            text = verdict(name, found, expected)
             text = GAPS if text == HELD and not is_whole else text
-            meaning = [meanings[name]] if meanings else []
+            meaning = [meanings.get(name, "")] if meanings else []
             table.add_row(name, f"{found['checked']:,}", f"{found['violated']:,}", text, *meaning)
-    if unexercised:
-        table.caption, table.caption_justify = f"{NOT_EXERCISED}: {', '.join(unexercised)}", "left"
     return table
+
+
+def untested(
+    invariants: Mapping[str, Mapping[str, int]],
+    expected: frozenset[str],
+    guarantees: Mapping[str, Guarantee] | None = None,
+) -> dict[str, str]:
+    """Return the invariants that a run has not exercised, each with its subject in words. Convergence is one
+    of them if the ``guarantees`` show no recovery."""
+    has_recovered = not guarantees or guarantees["catch-up convergence"]["verdict"] != NOT_EXERCISED
+    return {
+        name: _SUBJECTS.get(name, name)
+        for name, found in invariants.items()
+        if (text := verdict(name, found, expected)) == NOT_EXERCISED
+        or (name == "convergence" and text == HELD and not has_recovered)
+    }
 
 
 def verdict(name: str, found: Mapping[str, int], expected: frozenset[str]) -> str:

@@ -31,7 +31,7 @@ class Followed(Progress):
             step=run.step_reached,
             steps=self._steps,
             facts={
-                "of the time trains": f"{run.effective_training_time:.1%}",
+                "goodput": f"{run.effective_training_time:.1%}",
                 "faults so far": f"{len(run.faults_injected):,}",
                 "rounds": f"{run.rounds:,}",
                 "messages": f"{run.messages:,}",

@@ -147,7 +147,7 @@ def fields(run: Running, steps: int, wall: float) -> dict[str, str]:
         "virtual time": clock(run.now),
         "replicas": states(run.replica_states),
         "faults so far": f"{len(run.faults_injected):,}",
-        "effective training time": f"{run.effective_training_time:.1%}",
+        "goodput": f"{run.effective_training_time:.1%}",
     }
 
 

@@ -18,7 +18,7 @@ from conformance.checker import BadEntry, CorruptLog, Entry, Result, check
 from conformance.checker.guarantees import HELD, NOT_EXERCISED
 from conformance.journals.run_log import streamed_log
 from emulator.rehearsal import summary
-from emulator.results.summary import guarantees_table, invariants_table
+from emulator.results.summary import guarantees_table, invariants_table, untested
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import DamagedLog, StoreUnavailable
@@ -31,8 +31,8 @@ AUDITED = ("equality", "gradient")  # without an audit, digests are 0 and sums a
 TIMED = ("progress", "convergence")
 PROGRESS_ENTRIES = 1_000_000
 BY_NUMBER = (
-    "exactly_once was judged by the numbers of samples; whether all processes read the same data under them "
-    "was not exercised: that needs Trainer(audit=True) and samples that read the same twice"
+    "sample indices were checked, but not their contents: "
+    "that needs Trainer(audit=True) and a dataset without random augmentation"
 )
 
 
@@ -40,16 +40,17 @@ BY_NUMBER = (
 @click.argument("folder", type=click.Path(path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 def check_run(folder: Path, as_json: bool) -> int:
-    """Judge the job that fthsdp launch ran in FOLDER, from what its processes wrote.
+    """Check the event logs of a finished job against the guarantees. FOLDER is that of fthsdp launch.
 
-    The job must have ended. Equal states and right gradients can only be judged if the script's Trainer has
-    audit=True; otherwise they are "not exercised". Processes that hung or were killed, alone or with the
-    whole job, count as faults. Note other things that you do to processes in FOLDER/faults.jsonl, with
-    time.monotonic() of the launcher's machine. The clocks of the job's machines need not agree.
-    A job of more than some thousand steps must have run with --history. Rounds whose entries were lost
-    with a host or with the store's data are named as not judged.
+    Weights and gradients are compared only if the script's Trainer has audit=True. A job of more than a few
+    thousand steps must have run with --history. Steps whose log entries were lost with a host or with the
+    store's data are reported as not checked.
 
-    Exit status: 0 all invariants held; 1 one did not, a journal or an entry is missing, or no step was
+    Processes that hung or were killed, alone or with the whole job, count as faults. Record any other fault
+    that you inject in FOLDER/faults.jsonl, with time.monotonic() of the launcher's machine. The clocks of
+    the job's machines need not agree.
+
+    Exit status: 0 passed; 1 an invariant was violated, an event log is incomplete, or no step was
     committed; 2 bad input.
 
     \b
@@ -118,7 +119,7 @@ def judge(folder: Path) -> Verdict:
         result = check(seen.watch(streamed_log(folder)))
     except sqlite3.Error as error:
         raise UserError(
-            f"the journals cannot be sorted: {error}; let TMPDIR name a folder with room"
+            f"the event logs cannot be sorted: {error}; let TMPDIR name a folder with room"
         ) from None
     except FileNotFoundError as error:
         raise UserError(f"{error.filename} is missing: is {folder} the --folder of a job that ran?") from None
@@ -207,20 +208,41 @@ class Verdict(NamedTuple):
         }
 
     def show(self, guarantees: dict[str, Any] | None = None) -> None:
-        """Print the guarantees, the invariants, and what went wrong or could not be judged."""
+        """Print the outcome, the guarantees, the invariants, what went wrong, and what was not tested."""
         from rich.console import Console
 
         result = self.result
         guarantees = guarantees or result.guarantees(self.is_whole)
+        click.echo(f"{self._outcome()}\n")
         Console().print(guarantees_table(guarantees))
         Console().print(
             invariants_table(result.as_json(), result.expected, self.is_whole, guarantees, MEANINGS)
         )
         violations = [f"  {violation}" for found in result.invariants.values() for violation in found.first]
-        for line in (*result.failures, *violations, *self.caveats):
+        notes = [f"Note: {caveat}" for caveat in self.caveats if caveat != BY_NUMBER]
+        for line in (*result.failures, *violations, *notes):
             click.echo(line)
-        if not self.audited:
-            click.echo(f"{' and '.join(AUDITED)} were not exercised: they need Trainer(audit=True)")
-        is_partial = not self.audited or self.caveats or result.evidence.unreturned
-        well = "all is well in what was exercised" if is_partial else "all is well"
-        click.echo(f"{result.steps_committed:,} steps committed; {well if result.ok else 'NOT well'}")
+        click.echo(f"{result.steps_committed:,} steps committed")
+        if gaps := self._gaps(guarantees):
+            click.echo(f"Not tested: {'; '.join(gaps)}")
+
+    def _outcome(self) -> str:
+        result = self.result
+        if result.ok:
+            return "PASSED: no guarantee was violated"
+        if violated := [name for name, found in result.invariants.items() if found.violated]:
+            return f"FAILED: the job violated {', '.join(violated)}"
+        return f"FAILED: {result.failures[0]}"
+
+    def _gaps(self, guarantees: dict[str, Any]) -> list[str]:
+        result = self.result
+        subjects = untested(result.as_json(), result.expected, guarantees)
+        gaps = ["the steps whose log entries were lost"] if result.evidence.unjudged_rounds else []
+        contents = ["the contents of samples"] if BY_NUMBER in self.caveats else []
+        if self.audited:
+            gaps += contents
+        elif unaudited := [*(subjects.pop(name) for name in AUDITED if name in subjects), *contents]:
+            gaps.append(f"{', '.join(unaudited)} (Trainer(audit=True) checks these)")
+        if result.evidence.unreturned:
+            gaps.append("the recovery of a replica that was still down at the end")
+        return [*gaps, *subjects.values()]

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -31,6 +32,18 @@ from ..doctor.findings import KILL, MEETING, STOPPED, Begun, Finding, Report, Re
 from ..doctor.trial import trial
 
 START_S: Final = 300.0  # for importing torch from a shared file system
+# What the terminal calls a check. Its name in the report stays.
+_LABELS: Final = {
+    MEETING: "rendezvous",
+    KILL: "kill during an all-reduce",
+    "link for the state": "state transfer",
+    "bits of ftar": "all-reduce results",
+    "bits of ftar, direct": "all-reduce results, direct writes",
+    "speed of ftar": "speed of FTAR, fthsdp's all-reduce",
+    "speed of ftar, direct": "speed of FTAR, direct writes",
+    "a waiting kernel": "FTAR's waiting kernel",
+    "a job": "training job",
+}
 EXAMPLES: Final = """\b
 Examples:
   fthsdp doctor                                       # two GPUs of this host
@@ -44,11 +57,11 @@ Examples:
 @click.option("--listen", is_flag=True, help="This is the first of two hosts, and HOST is its name.")
 @click.option("--interface", default="", help="Interface, network or address, as for fthsdp launch.")
 @click.option(
-    "--gpu", default=0, show_default=True, type=click.IntRange(0), help="The GPU of the all-reduce."
+    "--gpu", default=0, show_default=True, type=click.IntRange(0), help="The GPU for the all-reduce."
 )
-@click.option("--checkpoints", default="", help="The job's folder or URL for checkpoints, to be tried.")
+@click.option("--checkpoints", default="", help="Test this folder or URL as checkpoint storage.")
 @click.option(
-    "--mib", default=256, show_default=True, type=click.IntRange(1, 16384), help="Gradients of a round."
+    "--mib", default=256, show_default=True, type=click.IntRange(1, 16384), help="MiB per all-reduce."
 )
 @click.option(
     "--seconds",
@@ -78,8 +91,8 @@ def doctor(
     """Check one or two hosts before a job, and write the findings to one file.
 
     It checks versions, each GPU, limits, the network and the storage. Two processes then all-reduce with
-    FTAR: it compares the results bitwise under load, measures GB/s beside NCCL, and kills one process. Last,
-    a small FSDP job goes through a kill and a hang, and must end like a baseline run.
+    fthsdp's FTAR: it compares the results bitwise under load, measures GB/s beside NCCL, and kills one
+    process. Last, a small FSDP job goes through a kill and a hang, and must end like a run without faults.
 
     Exit status: 0 no check failed; 1 one did; 2 bad input.
     """
@@ -136,7 +149,7 @@ def _examine(request: Request, token: str, out: Path) -> int:
         findings.append(finding)
         save(complete=False)
         where = f"host {finding.member + 1}: " if request.remote else ""
-        click.echo(f"{finding.status:8}{where}{finding.check}: {finding.text}{_ratio(findings)}")
+        click.echo(f"{finding.status:8}{where}{_label(finding)}: {finding.text}{_ratio(findings)}")
 
     with contextlib.ExitStack() as stack:
         process, pipe = stack.enter_context(_member(request, token))
@@ -148,13 +161,32 @@ def _examine(request: Request, token: str, out: Path) -> int:
         found.facts.get("count", 0) for found in findings if found.check == "GPU" and found.status != "failed"
     ]
     if gpus and request.index == 0:
-        click.echo("running a small job twice, which takes a minute or two", err=True)
+        click.echo("training a small job with and without faults, which takes a minute or two", err=True)
         show(trial(gpus[0]))
     save(complete=True)
-    failed = sum(finding.status == "failed" for finding in findings)
-    warned = sum(finding.status == "warning" for finding in findings)
-    click.echo(f"failed: {failed}, warnings: {warned}; the findings are in {out}")
-    return int(failed > 0)
+    click.echo("\n".join(_verdict(findings, request.remote, any(gpus), out)))
+    return int(any(finding.status == "failed" for finding in findings))
+
+
+def _label(finding: Finding) -> str:
+    return _LABELS.get(finding.check, finding.check)
+
+
+def _verdict(findings: list[Finding], is_remote: bool, has_gpu: bool, out: Path) -> Iterator[str]:
+    """Yield the outcome with the counts of the checks, and then what was not tested."""
+
+    def named(status: str) -> list[str]:
+        return list(dict.fromkeys(_label(found) for found in findings if found.status == status))
+
+    outcome = f"FAILED: {'; '.join(failed)}" if (failed := named("failed")) else "PASSED"
+    counts = Counter(finding.status for finding in findings)
+    words = {"ok": "ok", "warning": "with a warning", "failed": "failed", "skipped": "skipped"}
+    counted = ", ".join(f"{counts[status]} {word}" for status, word in words.items() if counts[status])
+    yield f"{outcome}. Checks: {counted}. Details: {out}"
+    gaps = named("skipped") + ["any check after the failure that is not listed"] * bool(failed)
+    gaps += ["GPUs"] * (not has_gpu and "GPU" not in failed) + ["the network between hosts"] * (not is_remote)
+    if gaps:
+        yield f"Not tested: {'; '.join(gaps)}"
 
 
 def _ratio(findings: list[Finding]) -> str:
@@ -164,7 +196,7 @@ def _ratio(findings: list[Finding]) -> str:
     if len(rates) < 2 or rates[-1] is not findings[-1] or "ftar" in rates[-1].check:
         return ""
     ours, theirs = (found.facts["bytes_per_second"] for found in (rates[0], rates[-1]))
-    return f"; ftar has {ours / theirs:.2f} times that"
+    return f"; FTAR reaches {ours / theirs:.2f} times that"
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import INTERRUPTED, OK, WRONG, UserError, one_line
+from ._invariant_meanings import MEANINGS
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -40,43 +41,43 @@ def _choice(name: str) -> click.Choice[str]:
 
 JOB = (
     Option("replicas", int, "Replicas: FSDP groups, the unit of failure."),
-    Option("ranks_per_replica", int, "Ranks (GPUs) of each replica."),
-    Option("steps", int, "Steps to commit; then the run ends."),
-    Option("seed", int, "Seed of all that is drawn. Equal seed, equal trace."),
-    Option("faults", str, "none, table (drawn from the published table of causes), or a schedule's path."),
-    Option("mtbf_minutes", float, "Virtual minutes between failures of --faults table.", "scaled"),
+    Option("ranks_per_replica", int, "Ranks (GPUs) per replica."),
+    Option("steps", int, "Steps to train."),
+    Option("seed", int, "Random seed. The same seed gives the same run."),
+    Option("faults", str, "none, table (random, with the published mix of causes), or a schedule's path."),
+    Option("mtbf_minutes", float, "The job's MTBF with --faults table.", "published, scaled to its size"),
     Option("fidelity", _choice("fidelity"), "fingerprint: exact digests. tensor: small real tensors."),
     Option("catch_up", _choice("catch_up"), "How a recovering replica gets gradients."),
     Option("gradient_retention", _choice("gradient_retention"), "Where gradients wait for a retry."),
-    Option("min_replicas", int, "The quorum: with fewer replicas nobody trains.", "half of --replicas"),
+    Option("min_replicas", int, "The quorum: training pauses with fewer replicas.", "half of --replicas"),
 )  # fmt: skip
 DETAILS = (
     Option("buckets", int, "Gradient buckets of a rank."),
     Option("bucket_mib", int, "MiB of a bucket."),
     Option("chunk_mib", int, "MiB of a chunk of FTAR."),
-    Option("slots", int, "Chunks in flight to a neighbour at most."),
-    Option("streams", int, "Streams of the data.", "8 x --replicas"),
+    Option("slots", int, "Most chunks in flight to a neighbour."),
+    Option("streams", int, "Shards of the dataset.", "8 x --replicas"),
     Option("samples_per_step", int, "Samples that a replica trains in a step."),
     Option("batch", _choice("batch"), "constant: the others train the samples of a missing replica."),
     Option("microbatch", int, "Samples of one forward pass of a replica."),
-    Option("stragglers", _choice("stragglers"), "What is done about slow replicas."),
-    Option("on_gpu_loss", _choice("on_gpu_loss"), "Without a spare host: wait for one, or train on smaller."),
+    Option("stragglers", _choice("stragglers"), "How to handle slow replicas."),
+    Option("on_gpu_loss", _choice("on_gpu_loss"), "Without a spare host: wait, or train with fewer GPUs."),
     Option("shrink_by", _choice("shrink_by"), "Leave out the broken GPU's whole domain, or the GPU alone."),
     Option("domain_gpus", int, "GPUs of a tensor-parallel group."),
     Option("extra_power", float, "Share of power that a broken GPU's neighbours may draw on top."),
     Option("spare_hosts", int, "Hosts that replace those with broken GPUs.", "none"),
-    Option("repair_hours", float, "Until a GPU of --faults table is repaired.", "24 with spares or shrink"),
+    Option("repair_hours", float, "Repair time of a GPU with --faults table.", "24 with spares or shrink"),
     Option("grow_gain", float, "Share of a replica that growing must gain.", "what pays for the restart"),
     Option("duplicate_every", int, "Steps between two that each rank computes twice.", "none"),
     Option("recompute_every", int, "Steps between comparisons of a microbatch's gradients.", "none"),
     Option("checkpoint_every", int, "Steps between checkpoints.", "none"),
-    Option("divisor", _choice("divisor"), "By what gradients are divided."),
-    Option("lr_scaling", _choice("lr_scaling"), "Learning rate when replicas are missing."),
+    Option("divisor", _choice("divisor"), "The count by which gradients are averaged."),
+    Option("lr_scaling", _choice("lr_scaling"), "How the learning rate scales while replicas are down."),
     Option("step_seconds", float, "Virtual seconds of forward and backward."),
     Option("jitter", float, "Share by which a replica's step varies."),
     Option("fan_out", int, "Children of a rank in the tree of its replica."),
     Option("agreed_end", bool, "Have replicas agree on the end: each hands its state on, and ends."),
-    Option("fold", bool, "Run positions that behave alike once, and count them (fingerprint only)."),
+    Option("fold", bool, "Simulate only representative ranks (fingerprint only)."),
     Option("workers", int, "Processes that run the job together; the trace is the same."),
     Option(
         "clock", _choice("clock"), "wall: real time; each worker is a host, and may be killed or stopped."
@@ -85,19 +86,20 @@ DETAILS = (
     Option("port", int, "Where workers meet on this machine.", "one that is free"),
     Option("worker_timeout", float, "Seconds that workers wait for each other at most."),
     Option("hbm_gib", float, "GiB of memory of a mock GPU."),
-    Option("buildings", int, "Buildings that replicas lie in, each whole in one of them."),
+    Option("buildings", int, "Buildings of the cluster. A replica is within one building."),
     Option(
         "uplink_gbps", float, "Gbit/s of the link that a building's GPUs share to the others.", "no limit"
     ),
-    Option("max_virtual_hours", float, "Safety stop.", "far beyond what --steps need"),
+    Option("max_virtual_hours", float, "Stop after so many virtual hours.", "far beyond what --steps need"),
     Option("corpus", str, "Text file to train on; may be given again.", "documents made by faker"),
     Option("locales", str, "A locale of faker's documents; may be given again.", "several"),
 )
 CONFIG_HELP = """TOML or JSON file with any setting of the job, timeouts.* too. Options given here win."""
-RUN_DIR_HELP = """Folder for what the run leaves behind; an earlier run in it is replaced.
+RUN_DIR_HELP = """Folder for the results; an earlier run in it is replaced.
 [default: a new one in ./runs]"""
-SERVE_HELP = "Show the run on a page while it goes on; other machines than this one need its token."
+SERVE_HELP = "Show the run live on a web page. Other machines need its token."
 MANY = ("corpus", "locales")
+_FLAGS = {"locales": ("--locale",), "ranks_per_replica": ("--ranks-per-replica", "--ranks")}
 
 
 def _options(function: F) -> F:
@@ -114,7 +116,7 @@ def _options(function: F) -> F:
             )(function)
             continue
         function = click.option(
-            f"--{option.name.replace('_', '-')}" if option.name != "locales" else "--locale",
+            *_FLAGS.get(option.name, [f"--{option.name.replace('_', '-')}"]),
             option.name,
             type=option.type,
             multiple=many,
@@ -134,7 +136,9 @@ def _options(function: F) -> F:
 def emulate(
     config: Path | None, run_dir: Path | None, serve: str | None, as_json: bool, quiet: bool, **options: Any
 ) -> int:
-    """Run an emulated job in virtual time, check the invariants, and report.
+    """Simulate the protocol in virtual time on a placeholder model, and check the guarantees.
+
+    It runs no script of yours. To test a script, use fthsdp run; to forecast goodput, fthsdp validate.
 
     In the run directory: summary.json, events.log, schedule.json (every fault that happened: give it to
     --faults, or the directory to "fthsdp replay"), and trace.perfetto.json, for ui.perfetto.dev.
@@ -148,7 +152,7 @@ def emulate(
       fthsdp emulate
       fthsdp emulate --faults table --steps 2000 --mtbf-minutes 5
       fthsdp emulate --faults my-schedule.json --gradient-retention none
-      fthsdp emulate --replicas 12 --ranks-per-replica 8192 --steps 3 --json
+      fthsdp emulate --replicas 12 --ranks 8192 --steps 3 --json
       fthsdp emulate --replicas 12 --ranks-per-replica 8192 --steps 3 --workers 2
       fthsdp emulate --replicas 12 --ranks-per-replica 8192 --steps 4320 --faults table --fold
       fthsdp emulate --clock wall --speed 20 --replicas 6 --workers 3 --steps 60
@@ -218,27 +222,50 @@ def report(outcome: Any, settings: RunSettings, path: Path, as_json: bool) -> in
     if as_json:
         click.echo(json.dumps({**outcome.summary, "run_dir": str(path)}))
     else:
-        _show(outcome, path)
+        _show(outcome, settings, path)
     _complain(outcome, settings, path)
+    if not as_json:
+        click.echo(_not_tested(outcome))
     if outcome.interrupted:
         return INTERRUPTED
     return WRONG if outcome.failures or outcome.error else OK
 
 
-def _show(outcome: Any, path: Path) -> None:
+def _verdict(outcome: Any, settings: RunSettings) -> str:
+    found = outcome.summary
+    if outcome.error:
+        return "FAILED: the emulator itself has crashed"
+    if outcome.failures:
+        return f"FAILED: {one_line(outcome.failures[0])}"
+    if outcome.interrupted:
+        return "INTERRUPTED: no guarantee was violated so far"
+    early = f", but the job stopped at step {found['step_reached']:,} of {settings.steps:,}"
+    return f"PASSED: no guarantee was violated{'' if found['complete'] else early}"
+
+
+def _not_tested(outcome: Any) -> str:
+    from emulator.results.summary import untested
+
+    found = outcome.summary
+    subjects = untested(found["invariants"], outcome.expected, found.get("guarantees")).values()
+    return f"Not tested: {'; '.join(['your script, GPUs and a real network', *subjects])}"
+
+
+def _show(outcome: Any, settings: RunSettings, path: Path) -> None:
     from rich.console import Console
 
     from emulator.results.summary import show
 
     sys.stderr.flush()
-    show(outcome.summary, outcome.expected, Console(file=sys.stdout, highlight=False))
+    click.echo(f"{_verdict(outcome, settings)}\n")
+    show(outcome.summary, outcome.expected, Console(file=sys.stdout, highlight=False), MEANINGS)
     click.echo(f"run directory: {path}")
 
 
 def _complain(outcome: Any, settings: RunSettings, path: Path) -> None:
     found = outcome.summary
     if outcome.interrupted:
-        click.echo(f"interrupted at step {found['step_reached']}: what there is lies in {path}", err=True)
+        click.echo(f"interrupted at step {found['step_reached']}: partial results are in {path}", err=True)
     elif outcome.error:
         click.echo(
             f"the emulation failed: {one_line(outcome.error)} (traceback: {path / 'error.txt'})", err=True
@@ -265,5 +292,6 @@ def _hints(found: dict[str, Any], settings: RunSettings) -> Iterator[str]:
             f"; raise --max-virtual-hours (now {settings.stop_seconds / 3600:g})" if stopped else ""
         )
     if settings.faults == "table" and not found["faults_injected"]:
-        rare = f"one comes in {settings.mtbf_seconds() / 60:,.0f} minutes on average"
-        yield f"no fault fell into this run: {rare}; lower --mtbf-minutes"
+        minutes = settings.mtbf_seconds() / 60
+        mtbf = f"{minutes / 1440:,.0f} days" if minutes >= 3 * 1440 else f"{minutes:,.0f} minutes"
+        yield f"no fault occurred: the MTBF is {mtbf}; lower --mtbf-minutes"

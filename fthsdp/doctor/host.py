@@ -48,7 +48,7 @@ def versions(device: str) -> Finding:
 def gpu(device: str) -> Finding:
     """Describe the GPU, or warn that there is none."""
     if device == "cpu":
-        reason = "torch finds none" if torch.version.cuda else "this torch is built without CUDA"
+        reason = "torch finds no GPU" if torch.version.cuda else "this torch is built without CUDA"
         return Finding("GPU", "warning", f"{reason}, so the other checks run on the CPU")
     if not backends.missing_modules("ftar"):
         backends.platform.check(device)
@@ -79,14 +79,14 @@ def every_gpu(device: str) -> Finding:
             problems[one] = first_line(error)
     if problems:
         return Finding("", "failed", "; ".join(f"{one}: {text}" for one, text in problems.items()), problems)
-    return Finding("", "ok", f"a matrix product is right on {', '.join(devices)}")
+    return Finding("", "ok", f"a matmul is correct on {', '.join(devices)}")
 
 
 def compiler(device: str) -> Finding:
     from ftruntime.ftar.native.loop import library
 
     library()
-    return Finding("compiler", "ok", "FTAR's polling loop is built")
+    return Finding("compiler", "ok", "the C++ part of FTAR, fthsdp's all-reduce, is built")
 
 
 def limits(device: str) -> Finding:
@@ -97,7 +97,7 @@ def limits(device: str) -> Finding:
     shared_bytes = shutil.disk_usage(SHARED_MEMORY).total if SHARED_MEMORY.is_dir() else 0
     facts = {"open_files": files, "locked_bytes": locked_bytes, "shared_memory_bytes": shared_bytes}
     locked = "unlimited" if locked_bytes < 0 else f"{locked_bytes >> 20} MiB"
-    text = f"{files} open files, locked memory {locked}, {shared_bytes >> 20} MiB in {SHARED_MEMORY}"
+    text = f"up to {files} open files, locked memory {locked}, {shared_bytes >> 20} MiB in {SHARED_MEMORY}"
     remedies = []
     if 0 <= files < LEAST_FILES:
         remedies.append(f"raise ulimit -n to {LEAST_FILES}")
@@ -109,7 +109,9 @@ def limits(device: str) -> Finding:
 def transport(device: str) -> Finding:
     """Report which UCX transports would carry the gradients, with the settings that a rank would use."""
     if backends.missing_modules("ftar"):
-        return Finding("transport", "skipped", "without FTAR's libraries, a job on GPUs sums by nccl")
+        return Finding(
+            "transport", "skipped", "without FTAR's libraries, a job on GPUs all-reduces with NCCL"
+        )
     if libfabric.is_chosen():
         return Finding("transport", "warning", f"{libfabric.UNEXAMINED}; judge it by the ring's speed", {})
     found = ucx.transports(ucx_library())
@@ -122,7 +124,7 @@ def transport(device: str) -> Finding:
     settings = {name: value for name, value in os.environ.items() if name.startswith(("UCX_", "NCCL_"))}
     facts = {"transports": found, "ports": ports, "settings": {**nccl_settings(), **settings}}
     if device != "cpu" and (reason := ucx.why_no_gpu_direct(found, ucx_library())):
-        return Finding("transport", "warning", f"a job sums by nccl, because {reason}", facts)
+        return Finding("transport", "warning", f"a job all-reduces with NCCL, because {reason}", facts)
     if device != "cpu" and (warning := ucx.warning(found, ucx_library())):
         return Finding("transport", "warning", f"{ucx.describe(found)}; {warning}", facts)
     return Finding("transport", "ok", ucx.describe(found), facts)

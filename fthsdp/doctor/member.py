@@ -145,8 +145,8 @@ class Member:
             self._store = dial(self._meeting.host, self._meeting.port, MEET_S)
         mine = (self._request.size_bytes, self._device == "cpu")
         if tuple(msgspec.json.decode(self._swap(msgspec.json.encode(mine)))) != mine:
-            return Finding("", "failed", "the two differ in --mib, or only one has a GPU: make them alike")
-        return Finding("", "ok", "both members have come")
+            return Finding("", "failed", "the hosts differ in --mib, or only one has a GPU: make them alike")
+        return Finding("", "ok", "both processes connected")
 
     def _swap(self, value: bytes) -> bytes:
         """Send ``value`` to the peer process, and return the value from the peer's matching call."""

@@ -104,10 +104,10 @@ def bits(site: Site, direct: bool) -> Finding:
             wrong += ring.wrong_values()
             rounds += 1
     facts = {"rounds": rounds, "bytes": rounds * sum(ring.sizes), "wrong_values": wrong}
-    summed = f"{rounds} rounds, {facts['bytes'] / 1e9:.2g} GB"
+    summed = f"{rounds} all-reduces, {facts['bytes'] / 1e9:.2g} GB"
     if wrong:
         return Finding("", "failed", f"{wrong} WRONG values in {summed}: set FTHSDP_SUMS=nccl", facts)
-    return Finding("", "ok", f"all sums are right under load ({summed})", facts)
+    return Finding("", "ok", f"all are correct under load ({summed})", facts)
 
 
 def _both(site: Site, wants: bool) -> bool:
@@ -179,5 +179,5 @@ def kill(site: Site) -> Finding:
     if wrong or report.accused != (1,):
         return Finding("", "failed", f"{wrong} wrong values after the error: {report.reason}", facts)
     return Finding(
-        "", "ok", f"its round failed after {1e3 * noticed_s:.0f} ms, and the next one was right", facts
+        "", "ok", f"noticed after {1e3 * noticed_s:.0f} ms, and the next all-reduce was correct", facts
     )

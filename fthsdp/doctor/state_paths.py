@@ -40,7 +40,7 @@ def link(site: Site) -> Finding:
         while left:
             part = memoryview(block)[:left]
             if not (moved := connection.send(part) if sends else connection.recv_into(part)):
-                raise ConnectionError("the other member has closed the connection")
+                raise ConnectionError("the other process has closed the connection")
             left -= moved
         seconds = max(time.perf_counter() - began_s, 1e-9)
     if sends:  # its own time ends when the last bytes are in its buffer
@@ -48,14 +48,16 @@ def link(site: Site) -> Finding:
     else:
         site.swap(str(seconds).encode())
     where = f"from {site.address} to {theirs[0]}" if site.request.remote else "within this host"
-    return Finding("", "ok", f"one TCP connection {where} has {_speed(size, seconds)}", {"seconds": seconds})
+    return Finding(
+        "", "ok", f"one TCP connection {where} carries {_speed(size, seconds)}", {"seconds": seconds}
+    )
 
 
 def storage(site: Site) -> Finding:
     """Check the checkpoint storage: write a file there, and read the file that the peer process wrote."""
     if not site.request.checkpoints:
         site.swap(b"null")
-        return Finding("", "skipped", "it is not examined: give the job's --checkpoints")
+        return Finding("", "skipped", "give --checkpoints to test it")
     place = location(site.request.checkpoints)
     name = f"doctor-{secrets.token_hex(8)}"
     content = os.urandom(site.request.size_bytes)
@@ -69,14 +71,14 @@ def storage(site: Site) -> Finding:
     own = name, hashlib.sha256(content).hexdigest()
     if (theirs := msgspec.json.decode(site.swap(msgspec.json.encode(own)))) is None:
         (place / name).unlink()
-        return Finding("", "failed", "the other member has written nothing: give both the same --checkpoints")
+        return Finding("", "failed", "the other host has written nothing: give both the same --checkpoints")
     try:
         began_s = time.perf_counter()
         content = (place / theirs[0]).read_bytes()
         read_s = time.perf_counter() - began_s
     except OSError as error:
         return Finding(
-            "", "failed", f"the other member's file cannot be read, so {place} is not shared: {error}"
+            "", "failed", f"the other process's file cannot be read, so {place} is not shared: {error}"
         )
     finally:
         site.swap(b"")
@@ -84,7 +86,7 @@ def storage(site: Site) -> Finding:
             (place / name).unlink()
     if hashlib.sha256(content).hexdigest() != theirs[1]:
         return Finding("", "failed", f"{place} has returned OTHER bytes than were written")
-    text = f"one writer has {_speed(len(content), write_s)}; one reader has {_speed(len(content), read_s)}"
+    text = f"one writer: {_speed(len(content), write_s)}; one reader: {_speed(len(content), read_s)}"
     return Finding("", "ok", text, {"write_seconds": write_s, "read_seconds": read_s})
 
 

@@ -113,7 +113,7 @@ def judge(disturbed: Results, twin: Results) -> Finding:
         text = f"its replicas needed {lives[0]} and {lives[1]} starts, where the two faults explain 1 and 3"
         return Finding(NAME, "failed", text, facts)
     text = (
-        f"2 replicas of {facts['ranks']} FSDP ranks here trained {facts['steps']} steps through a kill "
-        f"and a hang; their weights are within {difference:.1g} of the baseline run's"
+        f"2 replicas of {facts['ranks']} FSDP ranks trained {facts['steps']} steps through a kill "
+        f"and a hang; their weights match a run without faults (relative error {difference:.1g})"
     )
     return Finding(NAME, "ok", text, facts)

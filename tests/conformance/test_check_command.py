@@ -110,6 +110,13 @@ def test_one_entry_that_is_missing_within_a_journal_is_named(stored, tmp_path, k
     assert failure.startswith("incomplete: 0.2 rank 0") and f"'{kind}'" in failure
     printed = CliRunner().invoke(main, ["check", str(tmp_path / "run")]).output
     assert "unknown: the log has gaps" in printed and "held" not in printed
+    assert printed.startswith("FAILED: incomplete")
+
+
+def test_the_outcome_comes_first_and_what_was_not_tested_last(stored):
+    first, *middle, last = CliRunner().invoke(main, ["check", str(stored)]).output.splitlines()
+    assert first.startswith("PASSED") and not any("Not tested" in line for line in middle)
+    assert last.startswith("Not tested: ") and "recovery of a failed replica" in last
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,10 @@ def emulate(*args):
     return run("emulate", *ARGS, *args)
 
 
+def test_ranks_is_another_name_of_ranks_per_replica(fake):
+    assert json.loads(emulate("--json", "--ranks", 5).stdout)["ranks_per_replica"] == 5
+
+
 def test_a_successful_run_exits_with_0_and_writes_all_its_files(fake, tmp_path):
     result = emulate("--run-dir", tmp_path / "mine")
     assert result.exit_code == 0, result.output
@@ -39,6 +43,7 @@ def test_a_successful_run_exits_with_0_and_writes_all_its_files(fake, tmp_path):
         "events.log", "schedule.json", "settings.json", "summary.json", "trace.perfetto.json",
     ]  # fmt: skip
     assert "3 replicas x 2 ranks" in result.stdout and f"run directory: {tmp_path / 'mine'}" in result.stdout
+    assert result.stdout.startswith("PASSED") and result.stdout.splitlines()[-1].startswith("Not tested: ")
     assert "held" in result.stdout and "building 6 ranks" in result.stderr
     found = RunDir.open(tmp_path / "mine").summary()
     assert found["invariants"]["gradient"] == {"checked": 355, "violated": 0}
@@ -95,7 +100,7 @@ def test_a_violated_invariant_is_named_with_its_first_events_and_exits_with_1(fa
     lines = result.stderr.splitlines()
     at = next(i for i, line in enumerate(lines) if line.startswith("gradient: violated"))
     assert lines[at + 1].startswith("  t=") and "applies round" in result.stderr
-    assert "VIOLATED" in result.stdout
+    assert "VIOLATED" in result.stdout and result.stdout.startswith("FAILED: gradient")
     found = json.loads(emulate("--json").stdout)
     assert found["invariants"]["gradient"]["violated"] >= 1
 
@@ -177,7 +182,7 @@ def test_a_run_without_any_fault_says_how_to_get_some(fake):
     fake._faults = staticmethod(lambda faults: [])
     result = emulate("--faults", "table", "--mtbf-minutes", 90)
     assert result.stderr.splitlines()[-1] == (
-        "no fault fell into this run: one comes in 90 minutes on average; lower --mtbf-minutes"
+        "no fault occurred: the MTBF is 90 minutes; lower --mtbf-minutes"
     )
 
 

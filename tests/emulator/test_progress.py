@@ -32,7 +32,7 @@ def test_a_progress_line_has_all_its_fields():
     line = one_line(_run(), 200, 30.0)
     assert line == (
         "step 50 of 200 (about 0:01:30 left) | virtual time 1:02:05 | "
-        "replicas 2 up, 1 catching up, 1 restarting, 1 down | faults so far 2 | effective training time 81.2%"
+        "replicas 2 up, 1 catching up, 1 restarting, 1 down | faults so far 2 | goodput 81.2%"
     )
 
 

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from fthsdp.cli import main
 from fthsdp.commands import doctor as command
 from fthsdp.doctor import ring, trial
-from fthsdp.doctor.findings import KILL, Begun, Request
+from fthsdp.doctor.findings import KILL, Begun, Finding, Request
 from ftruntime.ftar import backends
 
 REQUEST = Request(index=0, host="", port=0, remote=False, interface="", gpu=0, size_bytes=1024, seconds=0)
@@ -32,12 +32,21 @@ def test_two_doctors_meet_and_each_saves_the_findings_of_both(tmp_path):
     doctors = [subprocess.Popen([*words, *own], **options) for own in (["0.json", "--listen"], ["1.json"])]
     outputs = [doctor.communicate(timeout=400)[0] for doctor in doctors]
     assert [doctor.returncode for doctor in doctors] == [0, 0], outputs
-    assert "all sums are right under load" in outputs[1] and "ftar has" in outputs[1]
+    assert "all are correct under load" in outputs[1] and "FTAR reaches" in outputs[1]
     first, second = (json.loads((tmp_path / f"{index}.json").read_text()) for index in range(2))
     assert first["complete"] and first["findings"][-2]["check"] == KILL and "secret" not in str(first)
-    assert "through a kill and a hang" in outputs[0] and "one reader has" in outputs[1]
+    assert "through a kill and a hang" in outputs[0] and "one reader: " in outputs[1]
     assert not list((tmp_path / "shared").iterdir())
     assert {found["member"] for found in second["findings"] if found["check"] == "transport"} == {0, 1}
+
+
+@pytest.mark.parametrize(
+    "status, outcome", [("warning", "PASSED."), ("failed", "FAILED: all-reduce results.")]
+)
+def test_the_outcome_is_followed_by_one_line_of_what_was_not_tested(status, outcome):
+    findings = [Finding("bits of ftar", status, ""), Finding("storage", "skipped", "")]
+    first, last = command._verdict(findings, False, False, "doctor.json")
+    assert first.startswith(outcome) and last.startswith("Not tested: storage") and "GPUs" in last
 
 
 def test_a_back_end_that_repeats_its_first_sums_fails_the_check_of_bits(monkeypatch):
