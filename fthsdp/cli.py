@@ -38,56 +38,63 @@ class Command(NamedTuple):
 
 
 GROUPS: dict[str, dict[str, Command]] = {
-    "Train": {
-        "launch": Command("fthsdp.commands.hosts:launch", "Run a training job, and restart what fails."),
+    "Train through failures": {
+        "launch": Command(
+            "fthsdp.commands.hosts:launch", "Run a training job, and restart the replicas that fail."
+        ),
         "node": Command(
-            "fthsdp.commands.hosts:node", "Offer this host to a launcher, for ranks or as a spare."
+            "fthsdp.commands.hosts:node", "Add this host to a launched job, to run ranks or as a spare."
+        ),
+    },
+    "Test your script, without GPUs": {
+        "run": Command("fthsdp.commands.run:run", "Dry-run your script at full scale on mock GPUs."),
+        "crashtest": Command(
+            "fthsdp.commands.crashtest:crashtest",
+            "Inject faults, and compare each step with a run without any.",
+        ),
+    },
+    "Plan a large job": {
+        "validate": Command(
+            "fthsdp.commands.validate:validate", "Forecast goodput from a YAML description; runs no script."
+        ),
+        "sweep": Command(
+            "fthsdp.commands.sweep:sweep", "Run validate for several settings, and find the best."
+        ),
+    },
+    "Operate a job": {
+        "status": Command("fthsdp.commands.status:status", "Show a job's step, replicas and failures."),
+        "tell": Command(
+            "fthsdp.commands.tell:tell", "Tell a job to save, stop, roll back or restart a replica."
+        ),
+        "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
+        "check": Command(
+            "fthsdp.commands.check:check_run", "Check a finished job's event logs against the guarantees."
         ),
         "doctor": Command(
             "fthsdp.commands.doctor:doctor", "Check the GPUs and the network of one or two hosts."
         ),
     },
-    "Operate": {
-        "status": Command("fthsdp.commands.status:status", "Show the status of a training job."),
-        "tell": Command("fthsdp.commands.tell:tell", "Send an operator's command to a training job."),
-        "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
-        "check": Command(
-            "fthsdp.commands.check:check_run", "Check the event logs of a finished training job."
+    "Study the protocol": {
+        "emulate": Command(
+            "fthsdp.commands.emulate:emulate", "Simulate the protocol in virtual time, without your script."
         ),
-    },
-    "Try before a run": {
-        "run": Command(
-            "fthsdp.commands.run:run",
-            "Dry-run a CUDA program on mock GPUs: does it fit, and work at its scale?",
-        ),
-        "crashtest": Command(
-            "fthsdp.commands.crashtest:crashtest", "Break a training job: does it still train the same?"
-        ),
-        "validate": Command(
-            "fthsdp.commands.validate:validate", "Judge a job before it runs: go or no-go, and its goodput."
-        ),
-        "sweep": Command("fthsdp.commands.sweep:sweep", "Vary settings of a job, and find the best."),
-        "emulate": Command("fthsdp.commands.emulate:emulate", "Run an emulated job, check it, and report."),
         "replay": Command(
-            "fthsdp.commands.replay:replay", "Run an earlier emulation again and compare the trace."
+            "fthsdp.commands.replay:replay", "Repeat an emulation, and check that its events are the same."
         ),
         "faults": Command(
-            "fthsdp.commands.faults:faults", "Kinds of faults, fault points, and models of failures."
+            "fthsdp.commands.faults:faults", "List the faults that can be injected, or generate random ones."
         ),
     },
     "Test fthsdp itself": {
-        "fuzz": Command(
-            "fthsdp.selftest.fuzz.command:fuzz", "Run random schedules of faults, and check every run."
-        ),
+        "fuzz": Command("fthsdp.selftest.fuzz.command:fuzz", "Fuzz the protocol with random faults."),
         "explore": Command(
-            "fthsdp.selftest.explore.command:explore", "Try every order of the events of a small job."
+            "fthsdp.selftest.explore.command:explore", "Model-check the protocol on a small job."
         ),
         "mutants": Command(
-            "fthsdp.selftest.mutants.command:hunt_all",
-            "Take safeguards out, and see whether a campaign notices.",
+            "fthsdp.selftest.mutants.command:hunt_all", "Mutation-test the fuzzer and the model checker."
         ),
         "conformance": Command(
-            "fthsdp.commands.conformance:conformance", "Compare reports of suites, and drivers."
+            "fthsdp.commands.conformance:conformance", "Compare reports of pytest --pyargs conformance."
         ),
     },
 }
@@ -240,10 +247,10 @@ def main() -> None:
     \b
     Examples:
       fthsdp launch --replicas 3 -- train.py    train through failures
-      fthsdp crashtest -- train.py              test a script under drawn faults
+      fthsdp crashtest -- train.py              test a script under random faults
       fthsdp run --mock-gpu h100:8 --replicas 2 --ranks 1024 -- train.py
-                                                validate a job's scale
-      pytest --pyargs conformance               check a back end or a GPU host
+                                                dry-run a script at full scale
+      pytest --pyargs conformance               test a store, all-reduce or host
       fthsdp validate job.yaml                  forecast goodput
-      fthsdp COMMAND --help                     all about a command
+      fthsdp COMMAND --help                     the options of a command
     """

@@ -38,7 +38,7 @@ def checkpoints(where: str, verify: bool, index: bool, as_json: bool) -> None:
     A recorded checkpoint is deleted when newer ones replace it, and a milestone never is. A withdrawn one was
     dropped by fthsdp tell. An unrecorded one is being written, or was left by a save that failed.
 
-    Exit status: 0 all is well; 1 there is no checkpoint, or one is damaged or cannot be read; 2 bad input.
+    Exit status: 0 ok; 1 there is no checkpoint, or one is damaged or cannot be read; 2 bad input.
     """
     try:
         place = _place(where)

@@ -17,7 +17,9 @@ REPORT = click.Path(path_type=Path)
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def conformance() -> None:
-    """Compare reports of conformance suites, and drivers (CONTRIBUTING.md).
+    """Compare conformance reports, or the emulator with real processes.
+
+    To run the conformance suite itself: pytest --pyargs conformance
 
     \b
     Examples:

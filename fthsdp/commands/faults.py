@@ -22,7 +22,7 @@ NEVER_RUN = "no campaign is recorded in {}: how often each point is reached is n
 
 @click.group()
 def faults() -> None:
-    """The vocabulary of faults, the points at which they strike, and schedules from a failure model.
+    """List the faults that can be injected and their fault points, or generate a random schedule.
 
     \b
     Examples:
@@ -111,11 +111,11 @@ def _reached(campaign: Path) -> dict[str, int] | None:
 
 @faults.command("draw")
 @click.option("--replicas", type=int, default=12, show_default=True, help="Replicas of the job.")
-@click.option("--ranks-per-replica", type=int, default=64, show_default=True, help="Ranks of each replica.")
+@click.option("--ranks-per-replica", type=int, default=64, show_default=True, help="Ranks per replica.")
 @click.option("--buildings", type=int, default=BUILDINGS, show_default=True, help="Buildings of the job.")
-@click.option("--hours", type=float, default=24.0, show_default=True, help="Virtual time to draw for.")
-@click.option("--seed", type=int, default=0, show_default=True, help="Equal seed, equal schedule.")
-@click.option("--mtbf-minutes", type=float, help="Between failures of the job.  [default: published, scaled]")
+@click.option("--hours", type=float, default=24.0, show_default=True, help="Length of the schedule.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Random seed.")
+@click.option("--mtbf-minutes", type=float, help="The job's MTBF.  [default: published, scaled]")
 @click.option("--weibull-shape", type=float, help="Below 1, failures come in bursts.  [default: 1]")
 @click.option("--per-component", is_flag=True, help="Each GPU, host, link and process fails by itself.")
 @click.option("--bursts", type=float, default=0.0, help="Share of failures that hit a rack or building.")
@@ -139,7 +139,7 @@ def draw_schedule(
     out: Path | None,
     **patterns: Any,
 ) -> int:
-    """Draw a schedule from the failure model: the published causes, at exponential or Weibull times.
+    """Generate a random schedule of faults: the published causes, at exponential or Weibull times.
 
     Give the file to "fthsdp emulate --faults", with the same shape of job. With --per-component,
     --weibull-shape is that of every unit; without it each component has its own.

@@ -34,7 +34,9 @@ CHOICES = (
     click.Option(
         ["--faults"], type=click.Path(path_type=Path), help="With --mock-gpu: a schedule of faults."
     ),
-    click.Option(["--random-faults"], type=click.IntRange(1, 10_000), help="With --mock-gpu: draw N faults."),
+    click.Option(
+        ["--random-faults"], type=click.IntRange(1, 10_000), help="With --mock-gpu: inject N random faults."
+    ),
     click.Option(
         ["--seed"], default=0, help="With --mock-gpu: chooses the faults, and the ranks with the script."
     ),
@@ -43,12 +45,12 @@ CHOICES = (
         type=click.IntRange(0),
         multiple=True,
         metavar="RANK",
-        help="With --mock-gpu: run the script at this rank too.",
+        help="With --mock-gpu: also run your script on this rank.",
     ),
     click.Option(
         ["--compute-mib"],
         type=click.FloatRange(0, 1e6, min_open=True),
-        help="With --mock-gpu: larger tensors have no values, as in fthsdp run.",
+        help="With --mock-gpu: skip the computation of larger tensors.",
     ),
 )
 JSON = click.Option(

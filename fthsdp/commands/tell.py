@@ -85,12 +85,12 @@ def tell(
     \b
     save               write a checkpoint now, and wait for it
     stop [STEP]        end the job after this step, or after STEP, with a checkpoint
-    continue           take a stop back; fthsdp launch does that itself
+    continue           cancel a stop; fthsdp launch does that itself
     go-back STEP       roll back to the checkpoint of STEP; 0 is the initial state
     skip FIRST [LAST]  never again train the samples of these steps
     forget STEP        never roll back to the checkpoint of STEP, nor wait for it
-    revive             start a --replica again that is out of retries
-    exclude, admit     use a --host no more, or again; a replica leaves it between two steps
+    revive             restart a --replica that is out of retries
+    exclude, admit     exclude a --host, or admit it again; a replica leaves it between two steps
     leave              restart a --replica between two steps, so that none is lost
     grow               restart a shrunk replica between two steps, with more GPUs
     rebuild            refill a store that lost its data, without the missing replicas

@@ -170,7 +170,7 @@ class JobConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     trail:               whether each head carries digests of earlier heads, which reveal a store that was
                          restored from a backup
     ftar:                the settings of the all-reduce
-    catch_up:            the settings for returning replicas
+    catch_up:            the settings for recovering replicas
     timeouts:            the timeouts, in seconds
     microbatch:          the samples in one forward pass of a replica; a constant batch is dealt in these
                          units

@@ -91,8 +91,8 @@ def test_an_unknown_command_lists_the_existing_ones():
     result = CliRunner().invoke(main, ["emulat"])
     assert (result.exit_code, result.stderr) == (
         2,
-        "fthsdp: no command 'emulat'; there are: launch, node, doctor, status, tell, checkpoints, check, "
-        "run, crashtest, validate, sweep, emulate, replay, faults, fuzz, explore, mutants, conformance\n",
+        "fthsdp: no command 'emulat'; there are: launch, node, run, crashtest, validate, sweep, status, "
+        "tell, checkpoints, check, doctor, emulate, replay, faults, fuzz, explore, mutants, conformance\n",
     )
 
 
@@ -109,7 +109,7 @@ def test_help_has_examples(command):
 
 
 def test_help_lists_every_command_and_leads_with_training():
-    text = CliRunner().invoke(main, ["--help"]).stdout.partition("Train:")[2]
+    text = CliRunner().invoke(main, ["--help"]).stdout.partition("Train through failures:")[2]
     listed = [line.split()[0] for line in text.splitlines() if line.startswith("  ") and line[2] != " "]
     assert listed == list(COMMANDS) and listed[0] == "launch"
     assert text.index("tell ") < text.index("Test fthsdp itself:") < text.index("fuzz ")

@@ -80,7 +80,7 @@ def _bounds_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
 def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) -> int:
-    """Try every order of the events of a small job, on the real protocol, within bounds.
+    """Model-check the real protocol: try every order of a small job's events, within bounds.
 
     Each state is visited once. In each the invariants are checked, and from those in which only time can
     pass a commit by all must follow. With --walks some long random orders are taken instead of all, which

@@ -36,13 +36,13 @@ OUT_HELP = "Folder for the report and the failures; one that is there must be em
 
 
 @click.command()
-@click.option("--minutes", type=float, help=f"Wall time to draw new schedules for.  [default: {MINUTES:g}]")
+@click.option("--minutes", type=float, help=f"Wall time of the search.  [default: {MINUTES:g}]")
 @click.option("--schedules", type=int, help="How many to run, at most; alone: however long it takes.")
 @click.option("--jobs", type=int, default=1, show_default=True, help="Processes that run them.")
 @click.option(
     "--engine", type=click.Choice(ENGINES), default=LOCAL, show_default=True, help="Where they run."
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="The same seed draws the same cases.")
+@click.option("--seed", type=int, default=0, show_default=True, help="The same seed gives the same cases.")
 @click.option(
     "--out", type=click.Path(path_type=Path), default=Path("fuzz"), show_default=True, help=OUT_HELP
 )

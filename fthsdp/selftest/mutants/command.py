@@ -37,7 +37,9 @@ class Search(NamedTuple):
 
 @click.command("mutants")
 @click.option(
-    "--schedules", type=int, help=f"Begin with so many drawn cases.  [default: the witness, then {SCHEDULES}]"
+    "--schedules",
+    type=int,
+    help=f"Begin with so many random cases.  [default: the witness, then {SCHEDULES}]",
 )
 @click.option(
     "--states", type=int, default=STATES, show_default=True, help="States to explore in a job; 0 for none."
@@ -50,7 +52,7 @@ class Search(NamedTuple):
     metavar="SECONDS",
     help="Go on for so long with each, and count how many of the schedules fail.",
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Seed of the drawn cases.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Seed of the random cases.")
 @click.option("--jobs", type=int, default=1, show_default=True, help="Processes, each with one mutant.")
 @click.option(
     "--only", multiple=True, metavar="NAME", help="This mutant; may be given again.  [default: all]"
@@ -76,7 +78,7 @@ def hunt_all(
     as_json: bool,
     quiet: bool,
 ) -> int:
-    """Take safeguards out of the protocol, one at a time, and see whether a campaign notices.
+    """Mutation-test the searches: remove each safeguard of the protocol, and see whether they find the bug.
 
     Each mutant first meets its witness: the stored case that has caught it before. If it passes that, or if
     --schedules is given, it is run against the first cases of a campaign. Then small jobs are explored with
