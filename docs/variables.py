@@ -113,7 +113,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_LOG_FORM": (f"`{Observe().form}`", "The format of that log: `json` or `human`."),
         "FTHSDP_LOG_MB": (
             f"`{limits.LOG_MB:g}`",
-            "The size at which logs, journals and error files rotate. With 0 they never do.",
+            "The size at which logs, event logs and error files rotate. With 0 they never do.",
         ),
         "FTHSDP_METRICS_PORT": (
             "",
