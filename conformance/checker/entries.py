@@ -341,6 +341,28 @@ class Fed(_Entry, frozen=True, array_like=True, tag="fed", forbid_unknown_fields
     is_stream: bool
 
 
+class Tally(_Entry, frozen=True, array_like=True, tag="tally", forbid_unknown_fields=True):
+    """Follows ``fed`` in an audited job. The rank's batches had so many readable ``samples``, or 0 if another
+    rank counts them. The job sums that number with its gradients, as this ``element`` of ``bucket``, which
+    counts from the end."""
+
+    replica: int
+    incarnation: int
+    position: int
+    bucket: int
+    element: int
+    samples: int
+
+
+class Placeholder(_Entry, frozen=True, array_like=True, tag="placeholder", forbid_unknown_fields=True):
+    """Logs that in this life of a dry run's replica, the ranks without a loader train the model of
+    ``exact_training.py``. One rank of each process writes it."""
+
+    replica: int
+    incarnation: int
+    position: int
+
+
 class Overwritten(_Entry, frozen=True, array_like=True, tag="overwritten", forbid_unknown_fields=True):
     """Logs that the store has accepted a second head of the same version, which ends with ``step``."""
 
@@ -453,7 +475,7 @@ AnyEntry = (
     | Fault | Heal | Head | Register | Fenced | Computed | Reused
     | Applied | Dropped | Installed | Initial | Shard | Checkpoint | Resources | Refold | Final | GoesOn
     | Over | End | LastFault | Shrunk | Grows | Listed | Audited | Parts | Samples | Fed | Overwritten
-    | Rebuilt | Sealed
+    | Rebuilt | Sealed | Tally | Placeholder
 )  # fmt: skip
 
 TYPES: dict[str, type[_Entry]] = {str(t.__struct_config__.tag): t for t in AnyEntry.__args__}

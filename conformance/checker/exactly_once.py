@@ -5,6 +5,7 @@ Judged by what the devices computed, not by what the ledger claims:
 - Before a commit, every rank of every contributor must have computed (or reused) the round's gradients
   once, on exactly the ranges that the plan gave it. Only then do these ranges count as trained.
 - In a real job, the samples that the ranks' feeds handed out must add up to those ranges (``fed.py``).
+- In an audited job, the count of samples that is summed with the gradients must equal the number fed.
 - The checker recomputes each stream's cursor from these ranges, along the chain. A range must begin at the
   cursor, neither before it (trained twice) nor after it (skipped). The next plan's ledger must equal the
   recomputed cursors or, after a rollback, the ledger of the rollback's target.
@@ -20,9 +21,11 @@ Judged by what the devices computed, not by what the ledger claims:
 
 from __future__ import annotations
 
+import math
+
 from .chain import CHAIN_WINDOW
 from .entries import Entry, same
-from .fed import RankSamples, mismatch
+from .fed import RankSamples, counted, mismatch
 from .invariant import Invariant
 from .lives import Life
 from .overlap import Overlap
@@ -43,7 +46,7 @@ class ExactlyOnce(Invariant):
         self._ledgers: dict[str, list[int]] = {}
         self._pinned: dict[str, list[int]] = {world.config.lineage_root: self._root}
         self.overlap = Overlap()
-        self.samples = self.fed_samples = 0
+        self.samples = self.fed_samples = self.counted_steps = 0
         self.is_stream = False
         self._read: dict[str, int] = {}
         self._probed: dict[
@@ -81,6 +84,22 @@ class ExactlyOnce(Invariant):
     def on_fed(self, e: Entry, life: Life) -> None:
         life.fed[e[4]] = RankSamples(*e[5:])
 
+    def on_tally(self, e: Entry, life: Life) -> None:
+        if (fed := life.fed.get(e[4])) is not None:
+            life.fed[e[4]] = fed._replace(count_at=(e[5], e[6]), counted=e[7])
+
+    def on_applied(self, e: Entry, life: Life, book: Book | None) -> None:
+        """Check the count of samples in a round's sum, once. Other invariants compare the ranks' sums."""
+        loaders = self.world.config.loaders
+        if book is None or book.tally is None or not e[6] or (loaders is not None and e[4] not in loaders):
+            return
+        (bucket, element, fed), book.tally = book.tally, None
+        summed = e[9][bucket][element]
+        self.counted_steps += 1
+        if not math.isclose(summed, fed, rel_tol=1e-6):  # it is a float32
+            message = f"step {book.base_step}: replica {e[2]}, rank {e[4]} applied a sum that holds "
+            self._bad(f"{message}{summed:,.0f} samples, where {fed:,} were loaded", e, life)
+
     def on_computed(self, e: Entry, life: Life, book: Book | None) -> None:
         ranges = e[8]
         fed, kept = life.fed.pop(e[4], None), life.retained_fed.pop(e[4], None)
@@ -96,7 +115,7 @@ class ExactlyOnce(Invariant):
                 ranges, fed = planned[: len(planned) - len(ranges)] + ranges, None
             elif old is not None and old.base_lineage == book.base_lineage:
                 ranges = old.ranges[old.index[life.key]] + ranges
-                fed = fed and kept and fed._replace(runs=kept.runs + fed.runs)
+                fed = fed and kept and fed.after(kept)
         if fed is not None:
             life.retained_fed[e[4]] = fed
         i = self._take(e, life, book, ranges)
@@ -204,8 +223,21 @@ class ExactlyOnce(Invariant):
                 message = f"in round {book.round} at {member[0]}.{member[1]}, {wrong}"
                 self.fail(message, e, round=book.round, members=(member,))
 
+    def _tally(self, book: Book) -> tuple[int, int, int] | None:
+        """Return where a round's samples are counted and how many were fed, if all ranks have logged that."""
+        ranks = self.world.config.ranks_per_replica
+        loaders = self.world.config.loaders or range(ranks)
+        total = 0
+        for member in book.contributors:
+            if (count := counted(book.fed.get(member, {}), loaders, ranks)) is None:
+                return None
+            total += count
+        place = book.fed[book.contributors[0]][loaders[0]].count_at if book.contributors else None
+        return place and (*place, total)
+
     def _commit(self, e: Entry, head: HeadView, book: Book) -> None:
         self._check_fed(e, book)
+        book.tally = self._tally(book)
         shares = book.shares()
         for i, missing in enumerate(book.missing):
             self.checked += 1

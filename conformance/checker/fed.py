@@ -7,7 +7,7 @@ Those of different indices must cover their replica's ranges, each sample once.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -15,11 +15,32 @@ from .readable import span
 
 
 class RankSamples(NamedTuple):
-    """A rank's data-parallel index, and the samples that it was fed, as [stream, start, count]."""
+    """A rank's data-parallel index, and the samples that it was fed, as [stream, start, count].
+
+    counted:   how many samples the rank adds to the step's count; ``runs`` may include positions without one
+    count_at:  the bucket and the element in which that count is summed, if the rank has logged it
+    """
 
     part: int
     runs: list[list[int]]
     is_stream: bool = False
+    counted: int = 0
+    count_at: tuple[int, int] | None = None
+
+    def after(self, kept: RankSamples) -> RankSamples:
+        """Return the samples of a retry that has added these to the ``kept`` ones."""
+        return self._replace(runs=kept.runs + self.runs, counted=kept.counted + self.counted)
+
+
+def counted(fed: Mapping[int, RankSamples], loaders: Sequence[int], ranks: int) -> int | None:
+    """Return the number of samples that a replica adds to the step's count, or None if some of the positions
+    ``loaders`` have not logged theirs. On mock GPUs, each stands for the ranks up to the next loader."""
+    by_part: dict[int, int] = {}  # a process of a shrunk replica logs its share at several positions
+    for position, following in pairwise((*loaders, ranks)):
+        if (own := fed.get(position)) is None or own.count_at is None:
+            return None
+        by_part[own.part] = max(by_part.get(own.part, 0), own.counted * (following - position))
+    return sum(by_part.values())
 
 
 def mismatch(fed: Mapping[int, RankSamples], planned: list[list[int]], is_complete: bool) -> str:

@@ -36,6 +36,8 @@ class Evidence:
     is_stream:        whether the data is iterable, so that the log has positions in place of rows
     lacks_loaders:    whether only some ranks had a loader; ``fed_samples`` then counts theirs
     unjudged_rounds:  those for which a failed host or an emptied store has lost entries
+    plain_loop_steps: the commits after which placeholder ranks were compared with a plain loop
+    counted_steps:    the commits whose summed gradients were checked for their number of samples
     """
 
     ranks: int = 0
@@ -51,6 +53,8 @@ class Evidence:
     is_stream: bool = False
     lacks_loaders: bool = False
     unjudged_rounds: list[Span] = field(default_factory=list)
+    plain_loop_steps: int = 0
+    counted_steps: int = 0
 
 
 def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[str, Guarantee]:
@@ -98,6 +102,20 @@ def _steps(seen: Evidence, has_held: bool) -> str:
     if seen.ranks_run < seen.ranks:
         text += f" that stood for all {seen.ranks:,}"
     return f"{text}; {_counted(seen.aborts, 'retry', 'retries')}" if seen.aborts else text
+
+
+def gradients_line(seen: Evidence) -> str:
+    """Say how far the summed gradients were tied to the samples, in a job in which that has held."""
+    steps = seen.plain_loop_steps or seen.counted_steps
+    if not steps:
+        return "Not checked: whether the summed gradients are those of the assigned samples."
+    if seen.plain_loop_steps:
+        text = "The placeholder weights equal those of a plain loop over the same samples"
+    else:
+        text = "Each gradient sum held the right number of samples; its values were not recomputed"
+    return (
+        f"{text}." if steps >= seen.commits else f"{text} (compared in {steps:,} of {seen.commits:,} steps)."
+    )
 
 
 def _recoveries(counts: Counts, seen: Evidence, has_held: bool) -> str:

@@ -115,6 +115,8 @@ _TEXTS: dict[str, Callable[[Entry], str]] = {
     "audit": lambda e: f"{_rank(e)} has probed {len(e[5])} samples",
     "parts": lambda e: f"{_rank(e)} lists the {len(e[6])} parts of its state {short(e[5])}",
     "fed": lambda e: f"{_rank(e)} is fed {span(e[6])}",
+    "tally": lambda e: f"{_rank(e)} counts {e[7]} samples",
+    "placeholder": lambda e: f"{_rank(e)} trains a placeholder model",
     "overwritten": lambda e: f"the store accepts head v{e[2]} of epoch {e[3]} again",
     "rebuilt": lambda e: f"the store is rebuilt, and has lost rounds {e[2]} to {e[3]}",
     "dropped": lambda e: f"{_rank(e)} drops round {e[5]}",

@@ -18,6 +18,7 @@ class Book:
     skips:    the sample ranges, not yet reached in the base state, that an operator has told the job to skip
     corpus:   for each contributor the digest of the samples that it read
     fed:      for each contributor the samples that its ranks were fed, by position
+    tally:    the bucket and the element that count the summed samples, and the count that was fed
     sums:     for each position the sum of gradients so far, one number per bucket
     counts:   for each position how many contributors are in that sum
     after:    for each position the verified digest of the state after the round
@@ -26,7 +27,7 @@ class Book:
     __slots__ = (
         "after", "base_ledger", "base_lineage", "base_step", "by", "catchers", "contributors", "corpus",
         "counts", "divisor", "done", "index", "kind", "lineage_after", "lr_factor", "missing", "opened",
-        "outcome", "ranges", "round", "scalars", "skips", "step_after", "sums", "fed",
+        "outcome", "ranges", "round", "scalars", "skips", "step_after", "sums", "fed", "tally",
     )  # fmt: skip
 
     def __init__(self, round: int, t: float, plan: dict[str, Any], ranks: int, run: int) -> None:
@@ -50,6 +51,7 @@ class Book:
         self.lineage_after = ""
         self.by: Member | None = None
         self.scalars: list[float] | None = None
+        self.tally: tuple[int, int, int] | None = None
         self._open_tables(len(self.contributors), ranks, run)
 
     def _open_tables(self, n: int, width: int, run: int) -> None:

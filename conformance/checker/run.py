@@ -27,6 +27,7 @@ from .gradient import Gradient
 from .guarantees import Evidence, Guarantee, guarantees
 from .invariant import Invariant, Violation
 from .lives import Life
+from .plain_loop import PlainLoop
 from .progress import Progress
 from .reader import LogReader
 from .resources import Resources
@@ -41,7 +42,15 @@ ALL: tuple[type[Invariant], ...] = (
     Convergence, Progress, Fencing, BlastRadius, Durability, Resources,
 )  # fmt: skip
 WORK = ("computed", "reused", "applied", "dropped")  # entries of one rank about one round
-STATE = ("installed", "initial", "shard", "over", "fed")  # entries of one rank about its state
+STATE = (
+    "installed",
+    "initial",
+    "shard",
+    "over",
+    "fed",
+    "tally",
+    "placeholder",
+)  # of one rank about its state
 
 
 @dataclass
@@ -113,11 +122,14 @@ class Checker:
         if meta.config.on_unreadable == "wait":
             self.invariants.append(GoingBack(self.world))
         self.entries = 1
+        self._plain_loop = PlainLoop(self.world, {each.name: each for each in self.invariants})
         self._fencing = next(v for v in self.invariants if isinstance(v, Fencing))
         self._table = {kind: (ARITY[kind], self._route(kind)) for kind in TYPES}
 
     def _route(self, kind: str) -> Callable[[Entry], None]:
-        handlers = [h for v in self.invariants if (h := getattr(v, f"on_{kind}", None)) is not None]
+        # The plain loop comes first, because it reads the gradients that ``Gradient`` replaces by their sum.
+        checks = [self._plain_loop, *self.invariants] if self.world.config.loaders else self.invariants
+        handlers = [h for v in checks if (h := getattr(v, f"on_{kind}", None)) is not None]
         if kind in WORK:
             return self._work(handlers)
         if kind in STATE:
@@ -255,6 +267,8 @@ class Checker:
             is_stream=exactly_once.is_stream,
             lacks_loaders=config.loaders is not None,
             unjudged_rounds=world.lost.unjudged_rounds(),
+            plain_loop_steps=self._plain_loop.steps,
+            counted_steps=exactly_once.counted_steps,
         )
 
     def expected(self) -> frozenset[str]:

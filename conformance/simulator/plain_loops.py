@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
-Weights: TypeAlias = NDArray[np.float32]
+from conformance.checker.exact_training import MODULUS as MODULUS
+from conformance.checker.exact_training import Weights as Weights
+from conformance.checker.exact_training import gradient_of, updated
 
 ELEMENTS: Final = 8
-MODULUS: Final = 65_521  # float32 adds up to 256 such integers exactly, in any order
 RATE: Final = 0.05
 MOMENTUM: Final = 0.5
 FIRST_SCALE: Final = 2.0**10  # of a GradScaler; from here on, some samples overflow
@@ -20,7 +20,7 @@ GROWTH_INTERVAL: Final = 2
 
 def sample_gradient(weights: Weights, sample: int) -> Weights:
     """Return the driver script's gradient, which changes entirely with the sample and with the weights."""
-    return np.asarray((weights.astype(np.int64) + 7) * (sample + 3) % MODULUS, np.float32)
+    return gradient_of(weights, sample + 3)
 
 
 def first_shard(position: int) -> Weights:
@@ -29,7 +29,7 @@ def first_shard(position: int) -> Weights:
 
 def shard_after(weights: Weights, samples: Sequence[int]) -> Weights:
     total = sum(sample_gradient(weights, sample) for sample in samples)
-    return np.asarray((weights + total + len(samples)) % MODULUS, np.float32)
+    return updated(weights, total, len(samples))
 
 
 def first_model(samples: int, experiment: int) -> Weights:

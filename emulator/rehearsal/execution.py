@@ -148,6 +148,8 @@ class RehearsedExecution(Execution):
             machine.warn(f"it reads share {layout.batch_index} of the samples, and its mesh says share {own}")
         if isinstance(feed, IteratedFeed) and self.rehearsal.replicas:
             body.verify_fed = StreamCheck(feed, layout.batch_ranks, machine.warn)
+        if (totals := body._form.totals) and sum(totals.bucket_bytes) > machine.compute_bytes:
+            vars(body)["_tally"] = lambda batches: None  # they are summed in a tensor without values
         if isinstance(feed, IteratedFeed) and self.rehearsal.folded:
             self._survey_shards(feed)
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from conformance.checker._lost import rounds_text
-from conformance.checker.guarantees import HELD, NOT_EXERCISED
+from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradients_line
 from emulator.gpu.models import model_name
 from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
@@ -53,11 +53,13 @@ NOISE: Final = re.compile(r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[
 
 
 class Checked(NamedTuple):
-    """What ``fthsdp check`` has found: its JSON, a line for each problem, and examples of the violations."""
+    """What ``fthsdp check`` has found: its JSON, a line for each problem, examples of the violations, and
+    what a job without any has shown about its ``gradients``."""
 
     result: dict[str, Any] | None = None
     problems: Sequence[str] = ()
     violations: Sequence[str] = ()
+    gradients: Sequence[str] = ()
 
 
 class Result(NamedTuple):
@@ -147,7 +149,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
                 click.echo(f"{PREFIX}{one_line(line)}", err=True)
     if status and mock_error(reports):
         status = NOT_TESTED
-    problems += checked.problems
+    problems += [*checked.problems, *checked.violations]
     status = status or (WRONG if problems else OK)
     for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
         file.write_bytes(
@@ -193,8 +195,9 @@ def check_job(rehearsal: Rehearsal, status: int) -> Checked:
         problems.append(
             f"replica {replica} never trained again; if the job ended first, move the fault earlier"
         )
-    firsts = [str(found.first[0]) for found in verdict.result.invariants.values() if found.first]
-    return Checked(result, problems, firsts)
+    firsts = [found.violations[0].message for found in verdict.result.invariants.values() if found.violations]
+    gradients = [] if firsts else [gradients_line(verdict.result.evidence)]
+    return Checked(result, problems, firsts, gradients)
 
 
 def _must_return(rehearsal: Rehearsal) -> set[int]:
@@ -257,7 +260,8 @@ def conclude(
         notes.append(f"GPU memory: {fit.line}")
     notes += [*(_missed(rehearsal) if checked.result else ()), *answer]
     if reports:
-        notes += [summary.ranks_line(rehearsal), summary.substitutes_line(rehearsal, reports)]
+        notes += [summary.ranks_line(rehearsal), *checked.gradients]
+        notes.append(summary.substitutes_line(rehearsal, reports))
     notes = [one_line(line) for line in notes]
 
     file = folder / REPORT

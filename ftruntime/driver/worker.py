@@ -137,6 +137,7 @@ class Fed(NamedTuple):
     part: int
     runs: Sequence[tuple[int, int, int]]
     is_stream: bool = False  # its samples have no numbers, so ``runs`` are only what it was asked for
+    tally: tuple[int, int, int] | None = None  # the bucket and element that count samples, and its share
 
 
 class Purpose(enum.Enum):

@@ -113,8 +113,10 @@ class EventJournal:
         if self._log is not None:
             if work.sample_digests:
                 self._write("samples", work.sample_digests)
-            if work.fed is not None:
-                self._write("fed", *work.fed)
+            if (fed := work.fed) is not None:
+                self._write("fed", fed.part, fed.runs, fed.is_stream)
+                if self._audit and fed.tally is not None:
+                    self._write("tally", *fed.tally)
             state = (work.base, self._state.digest)
             self._write(
                 "computed",

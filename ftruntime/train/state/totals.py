@@ -21,6 +21,7 @@ from ftruntime.train.model.layout import ReplicaLayout
 from .buffers import Buffers
 
 HEAD: Final = 4  # float32 elements before the metrics, which have two each, and the changes of buffers
+SAMPLES: Final = 2  # the element that counts the samples
 
 
 class Totals(NamedTuple):
@@ -85,7 +86,7 @@ class TotalsFormat:
         if not layout.counts_weight:
             bucket[1].zero_()
         if layout.counts_samples:
-            bucket[2].fill_(tally.samples)
+            bucket[SAMPLES].fill_(tally.samples)
             bucket[3].fill_(tally.damaged)
         for name, pair in tally.metrics.items():
             for at, value in enumerate(pair, HEAD + 2 * self.names.index(name)):
