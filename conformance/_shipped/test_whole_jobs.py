@@ -22,7 +22,7 @@ from faultinject.strategies import run_schedules
 from faultinject.vocabulary import AllReplicasCrash, Crash
 
 SCRIPT: Final = Path(__file__).with_name("train.py")
-# Whatever is drawn, a replica catches up, and the job restores a checkpoint.
+# Whatever is drawn, a replica catches up from two survivors, and the job restores a checkpoint.
 BOTH_RECOVERIES: Final[tuple[Any, ...]] = (
     Crash(rank=(1, 0), step=1, point="compute.bucket"),
     AllReplicasCrash(step=9, point="compute.launch"),
@@ -33,7 +33,7 @@ class TestJobOnCpus(Conformance):
     """Whole jobs on CPUs."""
 
     CAPABILITIES: ClassVar = {}
-    shape: ClassVar[JobShape] = JobShape(replicas=2, ranks_per_replica=2)
+    shape: ClassVar[JobShape] = JobShape(replicas=3, ranks_per_replica=2)
     examples: ClassVar[int] = 3
     uses_gpus: ClassVar[bool] = False
 
@@ -65,7 +65,7 @@ class TestJobOnCpus(Conformance):
 class TestJobOnGpus(TestJobOnCpus):
     """Whole jobs on GPUs."""
 
-    shape = JobShape(replicas=2, ranks_per_replica=1)
+    shape = JobShape(replicas=3, ranks_per_replica=1)
     examples = 10
     uses_gpus = True
 
@@ -73,13 +73,13 @@ class TestJobOnGpus(TestJobOnCpus):
 class TestShardedJobOnGpus(TestJobOnGpus):
     """Whole jobs on GPUs, with sharded replicas."""
 
-    shape = JobShape(replicas=2, ranks_per_replica=2)
+    shape = JobShape(replicas=3, ranks_per_replica=2)
 
 
 class TestDryRun(ScaleConformance):
     """Whole jobs of 96 ranks on mock GPUs."""
 
-    shape = JobShape(replicas=2, ranks_per_replica=48)
+    shape = JobShape(replicas=3, ranks_per_replica=32)
     examples = 2
 
     @classmethod

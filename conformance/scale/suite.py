@@ -26,12 +26,12 @@ class ScaleConformance(Conformance):
     """Runs a job under drawn faults. Inherit from it, and provide the fixture ``script``: a script with a
     Trainer, and its arguments, that trains at least six steps.
 
-    shape:     the job's replicas and ranks
+    shape:     the job's replicas and ranks. With three, a fault leaves a ring and several donors
     examples:  the number of runs
     """
 
     CAPABILITIES: ClassVar = {}
-    shape: ClassVar[JobShape] = JobShape(replicas=2, ranks_per_replica=128)
+    shape: ClassVar[JobShape] = JobShape(replicas=3, ranks_per_replica=128)
     examples: ClassVar[int] = 5
 
     @pytest.mark.randomised
