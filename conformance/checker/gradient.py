@@ -218,8 +218,7 @@ class Gradient(Invariant):
     def _close_sum(self, e: Entry, book: Book) -> bool:
         parts = self._summands(e, book)
         return len(e[9]) == len(parts[0]) and all(
-            len(got) == len(terms[0])
-            and all(_close(x, column) for x, *column in zip(got, *terms, strict=True))
+            len(got) == len(terms[0]) and _are_close(got, terms)
             for got, *terms in zip(e[9], *parts, strict=True)
         )
 
@@ -241,6 +240,12 @@ class Gradient(Invariant):
 
 def _equal(got: float, terms: list[float]) -> bool:
     return same(got, terms[0])
+
+
+def _are_close(got: list[float], terms: list[list[float]]) -> bool:
+    columns = list(zip(*terms, strict=True))
+    # The sums of placeholder ranks are exact, which is much quicker to see.
+    return got == list(map(sum, columns)) or all(map(_close, got, map(list, columns)))
 
 
 def _close(got: float, terms: list[float]) -> bool:

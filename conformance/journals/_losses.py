@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from conformance.checker import Entry
@@ -13,30 +13,37 @@ from .causes import life_of
 from .merge import Logs
 
 
-def losses(entries: Iterable[Entry], positions: Sequence[int]) -> dict[str, Any]:
-    """Return the fields ``journal_ends`` and ``unstored_rounds`` for the first entry of a merged log."""
-    last_rounds: dict[tuple[int, int, int], int] = {}
-    finished = set()
-    lives = set()
-    unstored = []
-    has_head = False
-    for entry in entries:
+class Losses:
+    """Follows the entries of a merged log, and then says which are missing."""
+
+    def __init__(self) -> None:
+        self._last_rounds: dict[tuple[int, int, int], int] = {}
+        self._finished: set[tuple[int, int, int]] = set()
+        self._lives: set[tuple[int, int]] = set()
+        self._unstored: list[tuple[int, int]] = []
+        self._has_head = False
+
+    def note(self, entry: Entry) -> None:
         kind = entry[0]
         if kind in WORK:
             rank = entry[2], entry[3], entry[4]
-            last_rounds[rank] = max(entry[5], last_rounds.get(rank, 0))
+            self._last_rounds[rank] = max(entry[5], self._last_rounds.get(rank, 0))
         elif kind == "over":
-            finished.add((entry[2], entry[3], entry[4]))
+            self._finished.add((entry[2], entry[3], entry[4]))
         elif kind in ("register", "start"):
-            lives.add((entry[2], entry[3]))
+            self._lives.add((entry[2], entry[3]))
         elif kind == "rebuilt":
-            unstored.append((entry[2], entry[3]))
-        has_head |= kind == "head"
-    if last_rounds and not has_head:
-        unstored.append((1, max(last_rounds.values())))
-    ranks = ((*life, position) for life in sorted(lives) for position in positions)
-    ends = [(*rank, last_rounds.get(rank, 0)) for rank in ranks if rank not in finished]
-    return {"journal_ends": ends, "unstored_rounds": unstored}
+            self._unstored.append((entry[2], entry[3]))
+        self._has_head |= kind == "head"
+
+    def fields(self, positions: Sequence[int]) -> dict[str, Any]:
+        """Return the fields ``journal_ends`` and ``unstored_rounds`` for the log's first entry."""
+        last_rounds, unstored = self._last_rounds, self._unstored
+        if last_rounds and not self._has_head:
+            unstored = [*unstored, (1, max(last_rounds.values()))]
+        ranks = ((*life, position) for life in sorted(self._lives) for position in positions)
+        ends = [(*rank, last_rounds.get(rank, 0)) for rank in ranks if rank not in self._finished]
+        return {"journal_ends": ends, "unstored_rounds": unstored}
 
 
 def earlier_store(logs: Logs) -> str:

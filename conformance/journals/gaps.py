@@ -14,6 +14,7 @@ from conformance.checker import Entry
 from .causes import LINEAGE_FIELD, WITHOUT_LIFE
 from .merge import Logs
 from .reboots import Life
+from .scratch import Facts
 
 NO_LAUNCHER = "no launcher has logged how lives ended, so blast_radius was not judged"
 NO_SHARD = "has a journal without its 'shard' of a listed checkpoint, whose state was not judged"
@@ -31,7 +32,9 @@ class Gaps(NamedTuple):
 
 def find_gaps(logs: Logs, positions: Sequence[int]) -> Gaps:
     """Return what the ranks' journals lack, given the lives that the store and the launcher have logged."""
-    held, finished = _states(entry for journal in logs.ranks for entry in journal)
+    states = _States(logs.scratch.facts())
+    holes = {hole for journal in logs.ranks for hole in _holes(states.noting(journal))}
+    held, finished = states.held, states.finished
     lives: list[Life] = []
     is_final = False
     for entry in logs.heads:
@@ -48,7 +51,7 @@ def find_gaps(logs: Logs, positions: Sequence[int]) -> Gaps:
     lost = {rank for rank in silent if rank[:2] in ended_well}
     skipped = [rank for rank, lineage in finished.items() if held[rank] != lineage]
     unfinished = [r for r in ranks if is_final and r[:2] in newest & ended_well and r not in finished]
-    unsaved = {rank for rank in _without_shard(logs, positions) if rank not in silent}
+    unsaved = {rank for rank in _without_shard(logs, positions, states.shards) if rank not in silent}
     missing = [
         *_line(lost, "has no journal, although its life ended well"),
         *_line(skipped, "ended with a state that its journal never reaches"),
@@ -56,7 +59,6 @@ def find_gaps(logs: Logs, positions: Sequence[int]) -> Gaps:
     ]
     if held and not logs.heads:
         missing.append("the store's log is empty, so no round can be judged")
-    holes = {hole for journal in logs.ranks for hole in _holes(journal)}
     for kind in ("start", "parts", "resources"):
         lacking = (rank for each, rank in holes if each == kind)
         missing += _line(lacking, f"has a journal that lacks a '{kind}' entry")
@@ -69,21 +71,31 @@ def find_gaps(logs: Logs, positions: Sequence[int]) -> Gaps:
     return Gaps(missing, caveats if logs.launched else [*caveats, NO_LAUNCHER])
 
 
-def _states(entries: Iterable[Entry]) -> tuple[dict[Rank, str], dict[Rank, str]]:
-    """Return two maps by rank: the last lineage that it held, and its lineage at a normal exit, if any."""
-    held: dict[Rank, str] = {}
-    finished: dict[Rank, str] = {}
-    for entry in entries:
-        kind = entry[0]
-        if kind in WITHOUT_POSITION:
-            continue
-        rank = entry[2], entry[3], entry[4]
-        held.setdefault(rank, "")
-        if kind == "over":
-            finished[rank] = entry[6]
-        elif kind in LINEAGE_FIELD and kind != "shard":
-            held[rank] = entry[LINEAGE_FIELD[kind]]
-    return held, finished
+class _States:
+    """Notes the states that the ranks' journals show, while these are read for another purpose.
+
+    held, finished:  by rank the last lineage that it held, and its lineage at a normal exit, if any
+    shards:          has "STEP/POSITION" for each shard that was written
+    """
+
+    def __init__(self, shards: Facts) -> None:
+        self.held: dict[Rank, str] = {}
+        self.finished: dict[Rank, str] = {}
+        self.shards = shards
+
+    def noting(self, journal: Iterable[Entry]) -> Iterator[Entry]:
+        for entry in journal:
+            kind = entry[0]
+            if kind not in WITHOUT_POSITION:
+                rank = entry[2], entry[3], entry[4]
+                self.held.setdefault(rank, "")
+                if kind == "over":
+                    self.finished[rank] = entry[6]
+                elif kind == "shard":
+                    self.shards.add(f"{entry[6]}/{entry[4]}", True)
+                elif kind in LINEAGE_FIELD:
+                    self.held[rank] = entry[LINEAGE_FIELD[kind]]
+            yield entry
 
 
 def _holes(journal: Iterable[Entry]) -> Iterator[tuple[str, Rank]]:
@@ -110,15 +122,12 @@ def _holes(journal: Iterable[Entry]) -> Iterator[tuple[str, Rank]]:
         before[rank] = kind
 
 
-def _without_shard(logs: Logs, positions: Sequence[int]) -> Iterator[Rank]:
+def _without_shard(logs: Logs, positions: Sequence[int], written: Facts) -> Iterator[Rank]:
     """Yield the ranks whose ``shard`` entry for a listed checkpoint is missing from all journals.
 
     Each rank is named by the life that listed the checkpoint in the store, and by the shard's position. A
     shard is logged before its checkpoint is listed, but a failing machine may lose the end of a journal.
     """
-    written = logs.scratch.facts()
-    for entry in (entry for journal in logs.ranks for entry in journal if entry[0] == "shard"):
-        written.add(f"{entry[6]}/{entry[4]}", True)
     first_step = inf  # that this run has committed; it may have inherited the checkpoints of others
     listed: list[int] = []
     is_recovering = False

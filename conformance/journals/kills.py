@@ -6,7 +6,7 @@ from __future__ import annotations
 import heapq
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import itemgetter
 
 from conformance.checker import Entry
@@ -57,9 +57,11 @@ class WithKills:
     A life counts as killed if the launcher saw the signal, or if the life falls silent and a later one
     registers, as when the launcher was killed too. ``hung`` lists the lives that were ended because a rank
     hung. Other deaths get no fault, so the checker blames them on the runtime.
+
+    The constructor reads all entries once, and shows each to ``note``, which saves another pass over them.
     """
 
-    def __init__(self, entries: Log) -> None:
+    def __init__(self, entries: Log, note: Callable[[Entry], object] = bool) -> None:
         self._entries = entries
         self._last: dict[Life, float] = {}  # the time of each life's last entry
         self._worked: dict[Life, dict[int, float]] = {}  # of the last work of each of its ranks
@@ -70,6 +72,7 @@ class WithKills:
             if entry[0] in ("register", "crash", "hangs", "exit"):
                 turns.append(entry)
             self._note(entry)
+            note(entry)
         self.hung = [(entry[2], entry[3]) for entry in turns if entry[0] == "hangs"]
         self._added = sorted(self._kills(turns), key=itemgetter(1))
 

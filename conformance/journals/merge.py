@@ -12,9 +12,10 @@ Only times change. Each process's entries keep their content and their order, an
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from itertools import accumulate, chain, groupby, pairwise
+from functools import cache
+from itertools import accumulate, groupby, pairwise
 from math import inf
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -85,10 +86,10 @@ def merge(logs: Logs) -> Merged:
     """
     rebooted = bool(logs.store_clocks) and join_boots(logs.heads, logs.ranks, logs.launcher, logs.noted)
     scratch = logs.scratch
-    processes = [process for journal in logs.ranks for process in _processes(scratch, journal)]
-    if not logs.heads or _has_one_clock(logs, processes):
-        entries = chain(*logs.ranks, logs.launcher, logs.heads, logs.noted)
-        return Merged(scratch.spool(entries, by_time=True), True, [])
+    read_processes = cache(lambda: [each for journal in logs.ranks for each in _processes(scratch, journal)])
+    if not logs.heads or _has_one_clock(logs, read_processes):
+        return Merged(scratch.by_time(*logs.ranks, logs.launcher, logs.heads, logs.noted), True, [])
+    processes = read_processes()
     if not logs.store_clocks:
         return _by_causes(logs, processes, "etcd's history has the wall clocks of its writers")
     if logs.launched and logs.launcher_clocks != logs.store_clocks:
@@ -105,7 +106,7 @@ def merge(logs: Logs) -> Merged:
     caveats = [SEVERAL, *([_explain(conflict)] if conflict else [])]
     if any(entry[0] == "fault" and entry[2].get("kind") in corrupt.KINDS for entry in logs.noted):
         caveats.append("a noted corruption has no exact place among its rank's entries: equality may fail")
-    return Merged(scratch.spool(chain(logs.noted, *placed), by_time=True), True, caveats)
+    return Merged(scratch.by_time(logs.noted, *placed), True, caveats)
 
 
 def _processes(scratch: Scratch, journal: Log) -> Processes:
@@ -126,7 +127,7 @@ def _processes(scratch: Scratch, journal: Log) -> Processes:
     return [(life, scratch.spool(entries)) for life, entries in groupby(journal, writer_of)]
 
 
-def _has_one_clock(logs: Logs, processes: Processes) -> bool:
+def _has_one_clock(logs: Logs, read_processes: Callable[[], Processes]) -> bool:
     clocks = logs.store_clocks | logs.rank_clocks | (logs.launcher_clocks if logs.launched else frozenset())
     if len(clocks - {UNKNOWN}) > 1:
         return False
@@ -135,7 +136,7 @@ def _has_one_clock(logs: Logs, processes: Processes) -> bool:
     causes = Causes(logs.scratch, logs.heads, logs.launcher)
     tolerance_s = SAME_CLOCK_S if logs.store_clocks else 0.0
     steady = all(before[1] <= head[1] for before, head in pairwise(logs.heads))
-    return steady and all(fits(life, journal, causes, tolerance_s) for life, journal in processes)
+    return steady and all(fits(life, journal, causes, tolerance_s) for life, journal in read_processes())
 
 
 # -- without a steady clock ----------------------------------------------------------------------
@@ -154,11 +155,11 @@ def _by_causes(logs: Logs, processes: Processes, reason: str) -> Merged:
         set_times(journal, causal_times(life, journal, causes, first_time(logs.heads)))
     _place_exits(logs, processes, causes)
     _place_noted(logs.noted, sorted(references, key=itemgetter(0)), causes)
-    entries = chain(*(journal for _, journal in processes), logs.noted, logs.launcher, logs.heads)
+    placed = *(journal for _, journal in processes), logs.noted, logs.launcher, logs.heads
     caveats = [f"{reason}: {UNTIMED}"]
     if logs.noted:
         caveats.append("the times of noted faults are estimates: a violation near one may be its effect")
-    return Merged(logs.scratch.spool(entries, by_time=True), False, caveats)
+    return Merged(logs.scratch.by_time(*placed), False, caveats)
 
 
 def _nearest_heads(noted: list[Entry], heads: Iterator[tuple[float, Entry]]) -> list[tuple[float, Entry]]:

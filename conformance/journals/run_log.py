@@ -27,7 +27,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 
-from ._losses import earlier_store, losses
+from ._losses import Losses, earlier_store
 from .gaps import find_gaps
 from .heads import heads_of
 from .kills import WithKills, with_causes
@@ -123,7 +123,8 @@ def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None)
 
 
 def _framed(merged: Merged, meta: dict[str, Any], folding: Folding | None) -> Iterator[Entry]:
-    entries = WithKills(merged.entries)
+    losses = Losses()
+    entries = WithKills(merged.entries, losses.note)
     caveats = list(merged.caveats)
     if entries.hung:
         names = ", ".join(f"{replica}.{incarnation}" for replica, incarnation in entries.hung[:3])
@@ -137,7 +138,7 @@ def _framed(merged: Merged, meta: dict[str, Any], folding: Folding | None) -> It
     if folding:
         meta |= {"positions": list(folding.positions), "counts": list(folding.counts)}
         meta["loaders"] = list(folding.launched)
-    meta |= losses(merged.entries, meta.get("positions") or range(meta["ranks_per_replica"]))
+    meta |= losses.fields(meta.get("positions") or range(meta["ranks_per_replica"]))
     yield ["meta", 0.0, meta]
     began_s = first_time(merged.entries) if merged.entries else 0.0
     end_s = last_fault_s = 0.0

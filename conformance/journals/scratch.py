@@ -32,11 +32,20 @@ class Scratch:
         self._numbers = itertools.count()
         weakref.finalize(self, self._database.close)
 
-    def spool(self, entries: Iterable[Entry], by_time: bool = False) -> Spool:
-        """Store ``entries`` in the database and return them as an iterable, stably sorted if ``by_time``."""
+    def spool(self, entries: Iterable[Entry]) -> Spool:
+        """Store ``entries`` in the database and return them as an iterable."""
         number = next(self._numbers)
-        rows = ((number, entry[1] if by_time else 0, entry[1], msgpack.encode(entry)) for entry in entries)
+        rows = ((number, 0, entry[1], msgpack.encode(entry)) for entry in entries)
         return Spool(self, number, self.run_many("INSERT INTO rows VALUES (?, ?, ?, ?)", rows))
+
+    def by_time(self, *logs: Log) -> Spool:
+        """Return the entries of all ``logs``, stably sorted by time. They are copied without decoding."""
+        number = next(self._numbers)
+        copy = (
+            "INSERT INTO rows SELECT ?, time, time, content FROM rows WHERE spool = ? ORDER BY place, rowid"
+        )
+        spools = [log if isinstance(log, Spool) and log.scratch is self else self.spool(log) for log in logs]
+        return Spool(self, number, self.run_many(copy, ((number, spool.number) for spool in spools)))
 
     def facts(self) -> Facts:
         return Facts(self, str(next(self._numbers)))
@@ -52,8 +61,8 @@ class Spool:
     """Holds a log in a temporary database. Iterating gives copies, so changing an entry does not store it."""
 
     def __init__(self, scratch: Scratch, number: int, length: int) -> None:
-        self._scratch = scratch
-        self._number = number
+        self.scratch = scratch
+        self.number = number
         self._length = length
 
     def __len__(self) -> int:
@@ -67,15 +76,15 @@ class Spool:
 
     def _entries(self, order: str) -> Iterator[Entry]:
         query = f"SELECT time, content FROM rows WHERE spool = ? ORDER BY {order}"
-        for time, content in self._scratch.run(query, self._number):
+        for time, content in self.scratch.run(query, self.number):
             entry = msgpack.decode(content)
             entry[1] = time
             yield entry
 
     def set_times(self, times: Iterable[float]) -> None:
-        rows = self._scratch.run("SELECT rowid FROM rows WHERE spool = ? ORDER BY place, rowid", self._number)
+        rows = self.scratch.run("SELECT rowid FROM rows WHERE spool = ? ORDER BY place, rowid", self.number)
         changes = ((time, row) for time, (row,) in zip(times, rows, strict=True))
-        self._scratch.run_many("UPDATE rows SET time = ? WHERE rowid = ?", changes)
+        self.scratch.run_many("UPDATE rows SET time = ? WHERE rowid = ?", changes)
 
 
 class Facts:

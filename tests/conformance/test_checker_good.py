@@ -99,4 +99,6 @@ def test_the_checker_imports_nothing_from_the_code_that_it_checks(file):
             assert node.level == 1, f"{file.name} reaches outside its package"
         for name in names:
             top = name.split(".")[0]
-            assert top in sys.stdlib_module_names or top == "msgspec", f"{file.name} imports {name}"
+            assert top in sys.stdlib_module_names or top in ("msgspec", "numpy"), (
+                f"{file.name} imports {name}"
+            )
