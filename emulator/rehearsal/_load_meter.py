@@ -51,6 +51,7 @@ ANNOUNCEMENTS: Final = _tags(Announce)
 # The number of these follows the size of a rank's shard, and not that of the job.
 STATE: Final = _tags(m.RangeRequest, m.RangeData, m.NotHere, RangeOffer)
 GRADIENTS: Final = _tags(m.Chunk, m.Ack, m.Tap, m.TapAck, m.Checksums)
+SHORT_ARRAY, SHORT_STRING = 0b1001, 0b101  # the bits with which msgpack begins these
 FILE_EVENTS: Final = frozenset({"open", "os.listdir", "os.scandir"})
 CHECKPOINT: Final = re.compile(r"checkpoints/[^/]+/(step-\d+-[0-9a-f]+|initial)")
 OWN_FILES: Final = (
@@ -77,15 +78,15 @@ class RankCounts:
         self._has_announced = False
 
     def peer_message(self, body: Buffer) -> None:
-        fields = _fields(body)
-        if fields[0] in self._left_out:
+        tag = _tag(body)
+        if tag in self._left_out:
             return
         counts = self.counts
-        if fields[0] in HEARTBEATS:
+        if tag in HEARTBEATS:
             counts["heartbeats"] += 1
             counts["heartbeat_bytes"] += len(body)
         else:  # timing decides how many endpoints share a frame, so each counts as a message
-            counts["messages"] += len(fields[1]) if fields[0] in ENDPOINTS else 1
+            counts["messages"] += len(_fields(body)[1]) if tag in ENDPOINTS else 1
             counts["message_bytes"] += len(body)
 
     def store_message(self, connection: MeteredConnection, body: Buffer, is_sent: bool) -> None:
@@ -112,6 +113,13 @@ def _fields(body: Buffer) -> list[Any]:
     """Return the tag of an encoded message, and its fields."""
     decoded = msgspec.msgpack.decode(body)
     return decoded if isinstance(decoded, list) else [""]
+
+
+def _tag(body: Buffer) -> object:
+    """Return the tag of an encoded message. Decoding all messages twice took a tenth of the ranks' time."""
+    if body[0] >> 4 == SHORT_ARRAY and body[1] >> 5 == SHORT_STRING:
+        return str(body[2 : 2 + (body[1] & 31)], "utf-8")
+    return _fields(body)[0]
 
 
 class MeteredConnection(Connection):

@@ -185,6 +185,8 @@ class Connection:
         """Send at most ``most`` bytes in one system call, and return how many were sent. A zero-copy
         (``lent``) payload is sent by itself. Ordinary buffers before it are sent together, up to ``GATHERED``
         at a time."""
+        if len(self._queue) == 1 and len((frame := self._queue[0]).views) == 1 and not frame.lent:
+            return self.sock.send(frame.views[0][:most])  # most frames; this call is much cheaper
         views: list[memoryview] = []
         for frame in self._queue:
             for view in frame.views:

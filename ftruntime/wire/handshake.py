@@ -13,6 +13,7 @@ occupy 64 KiB for five seconds. The token authenticates connections; it does not
 
 from __future__ import annotations
 
+import functools
 import hmac
 import os
 from collections.abc import Callable
@@ -110,7 +111,15 @@ def prove(token: bytes, role: str, asked: bytes, given: bytes, who: PeerIdentity
     """Return an HMAC that proves knowledge of ``token``. It covers the sender's ``role`` and identity
     ``who``, the server's nonce ``asked`` and the client's nonce ``given``."""
     content = msgspec.msgpack.encode((role, VERSION, asked, given, who))
-    return hmac.digest(token, content, "sha256")
+    proof = _keyed(token).copy()
+    proof.update(content)
+    return proof.digest()
+
+
+@functools.lru_cache(4)
+def _keyed(token: bytes) -> hmac.HMAC:
+    """Return an empty HMAC. OpenSSL takes longer to set one up than to compute a proof."""
+    return hmac.new(token, digestmod="sha256")
 
 
 class Handshake:
