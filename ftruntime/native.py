@@ -41,8 +41,8 @@ def build_library(source: Path, flags: Sequence[str] = (), *, key: str = "") -> 
     whatever else matters, such as the version of a linked library. Of processes that ask at the same time
     one compiles and the others wait. Raises BuildError.
     """
-    folder = cache_folder()
-    library = folder / f"{source.stem}-{_digest(source, flags, key)}.so"
+    library = _cached(source, flags, key)
+    folder = library.parent
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         require_private(folder)
@@ -52,6 +52,18 @@ def build_library(source: Path, flags: Sequence[str] = (), *, key: str = "") -> 
         remedy = f"set {CACHE_VARIABLE} to a folder that you can write"
         raise BuildError(f"cannot build {source.name} in {folder} ({error.strerror}): {remedy}") from error
     return library
+
+
+def needs_compiling(source: Path, flags: Sequence[str] = (), *, key: str = "") -> bool:
+    """Return whether ``build_library`` would run a compiler for these arguments."""
+    try:
+        return not _cached(source, flags, key).exists() and bool(_compiler(source))
+    except (NoCompiler, OSError):
+        return False
+
+
+def _cached(source: Path, flags: Sequence[str], key: str) -> Path:
+    return cache_folder() / f"{source.stem}-{_digest(source, flags, key)}.so"
 
 
 def cache_folder() -> Path:

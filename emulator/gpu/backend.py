@@ -9,7 +9,9 @@ from typing import NamedTuple
 
 import torch
 
-from ftruntime.native import BuildError, build_library
+from ftruntime.native import BuildError
+
+from ._build import build_backend
 
 OLDEST_TORCH = "2.13.0.dev0"  # torch compares it as a version
 FAILED, OUT_OF_MEMORY = -(2**63), 1 - 2**63
@@ -39,10 +41,7 @@ def build() -> Path:
     """Return the C++ library for the installed torch. The first call compiles it. Raises BuildError."""
     if torch.__version__ < OLDEST_TORCH:
         raise BuildError(f"mock GPUs need torch 2.13 or newer, not {torch.__version__}: upgrade it")
-    root = Path(torch.__file__).parent
-    flags = ["-std=c++20", "-O0", "-DNDEBUG", "-fvisibility-inlines-hidden", f"-I{root / 'include'}"]
-    flags += [f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"]
-    return build_library(Path(__file__).with_suffix(".cpp"), flags, key=str(torch.__version__))
+    return build_backend()
 
 
 class Backend:

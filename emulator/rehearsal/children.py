@@ -32,8 +32,8 @@ class Children:
 
     def __init__(self, has_gpus: bool = True) -> None:
         if has_gpus:
+            nvml = management.build_nvml()  # first, since another process may be compiling the rest
             backend.build()  # here, so that an error is reported once
-            nvml = management.build_nvml()
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
         self._earlier = _child_pids()
         self._folder = folder = Path(tempfile.mkdtemp(prefix="fthsdp-mock-gpu-"))

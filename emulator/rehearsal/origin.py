@@ -12,7 +12,7 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from multiprocessing.connection import Connection, Pipe
 
 from ftruntime.launch.hook import free_names
@@ -28,14 +28,17 @@ class ForkedOrigin:
 
     adapt:     returns the environment of a rank, given the launcher's
     on_error:  is called in a rank with the description of an uncaught exception
+    inherited: variables of the fork servers that belong to what this process has already imported
     """
 
     def __init__(
         self,
         adapt: Callable[[dict[str, str]], dict[str, str]] = dict,
         on_error: Callable[[str], object] = lambda text: None,
+        inherited: Mapping[str, str] = {},
     ) -> None:
         self._adapt = adapt
+        self._inherited = inherited
         client = os.getpid()
         self._connection, other = Pipe()
         sys.stdout.flush()
@@ -54,7 +57,7 @@ class ForkedOrigin:
         WarmRanks.origin = self
 
     def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Forked:
-        return request_fork(self._connection, Request(command, variables), descriptor)
+        return request_fork(self._connection, Request(command, {**self._inherited, **variables}), descriptor)
 
     def adapt(self, environment: dict[str, str]) -> dict[str, str]:
         return self._adapt(environment)

@@ -107,6 +107,15 @@ def keep_node(main: Main) -> int:
     return status if status >= 0 else 1
 
 
+def run_in_fork(rehearsal: Rehearsal, main: Main) -> int:
+    """Call ``main`` in a child process, so that this one keeps its state. Return its exit status."""
+    task = Task(main)
+    with _forwarding_signals(task, partial(report, rehearsal.folder, Stopped())):
+        while (status := task.process.poll()) is None:
+            time.sleep(POLL_S)
+    return status if status >= 0 else 1
+
+
 def _naming_ranks(rehearsal: Rehearsal, is_quiet: bool, main: Main) -> int:
     """Run a launcher or a node, and tell it which ranks its processes are."""
     if is_quiet:

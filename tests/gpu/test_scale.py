@@ -15,6 +15,8 @@ from msgspec.structs import replace
 
 from conformance.scale import ScaleConformance
 from conformance.scale.dry_run import DryRun, Outcome
+from emulator.gpu._build import build_backend
+from emulator.rehearsal._first_use import compiling_ahead
 from emulator.rehearsal._story import Injected
 from emulator.rehearsal.faults import (
     GPU_KINDS,
@@ -24,6 +26,7 @@ from emulator.rehearsal.faults import (
     struck_file,
     victims,
 )
+from emulator.rehearsal.light_ranks import _process_count
 from emulator.rehearsal.progress import Progress, ProgressWatch, write_commit, write_progress
 from emulator.rehearsal.settings import MAX_PROCESSES, Rehearsal, faults_and_ranks, script_ranks, unfolded
 from faultinject import POINTS, JobShape, Schedule, dump, kind_of
@@ -330,3 +333,23 @@ def test_a_script_that_cannot_start_is_not_tried_with_fewer_faults(tmp_path):
     with pytest.raises(AssertionError, match=r"train\.log"):
         DryRun(tmp_path)([tmp_path / "train.py"], Schedule(job=SMALL, faults=(CRASH,)))
     assert len(list(tmp_path.glob("run-*"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("ranks", "cores", "processes"), [(511, 1, 1), (511, 4, 4), (511, 64, 7), (47, 64, 1), (2047, 1, 4)]
+)
+def test_light_ranks_spread_over_the_cores_of_their_node(ranks, cores, processes):
+    config = JobConfig(replicas=2, ranks_per_replica=2 * ranks)
+    assert _process_count(config, range(ranks, 2 * ranks), cores) == processes
+
+
+@pytest.mark.parametrize(("compiler", "is_said"), [("false", True), ("no-compiler", False)])
+def test_compiling_is_announced_only_if_a_compiler_has_work(compiler, is_said, tmp_path, monkeypatch, capfd):
+    monkeypatch.setenv("FTHSDP_CACHE", str(tmp_path))
+    monkeypatch.setenv("CXX", compiler)
+    with compiling_ahead(has_replicas=False):
+        assert ("Compiling" in capfd.readouterr().err) == is_said
+    monkeypatch.setenv("CXX", "sh -c 'for last; do :; done; touch $last' sh")
+    build_backend()
+    with compiling_ahead(has_replicas=False):
+        assert "Compiling" not in capfd.readouterr().err

@@ -1,0 +1,32 @@
+"""Says how the mock's C++ library is built. It imports no torch, so a first compile can begin before that."""
+
+from __future__ import annotations
+
+import importlib.util
+import runpy
+from pathlib import Path
+from typing import Final
+
+from ftruntime.native import build_library, needs_compiling
+
+SOURCE: Final = Path(__file__).with_name("backend.cpp")
+
+
+def _flags_and_key() -> tuple[list[str], str]:
+    spec = importlib.util.find_spec("torch")
+    assert spec is not None and spec.origin is not None, "fthsdp depends on torch"
+    root = Path(spec.origin).parent
+    flags = ["-std=c++20", "-O0", "-DNDEBUG", "-fvisibility-inlines-hidden", f"-I{root / 'include'}"]
+    flags += [f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"]
+    return flags, runpy.run_path(str(root / "version.py"))["__version__"]
+
+
+def build_backend() -> Path:
+    """Return the library for the installed torch. The first call compiles it. Raises BuildError."""
+    flags, key = _flags_and_key()
+    return build_library(SOURCE, flags, key=key)
+
+
+def backend_needs_compiling() -> bool:
+    flags, key = _flags_and_key()
+    return needs_compiling(SOURCE, flags, key=key)
