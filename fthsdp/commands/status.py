@@ -14,6 +14,7 @@ from rich.live import Live
 from rich.table import Column, Table
 from rich.text import Text
 
+from ftruntime.launch._replica_history import FINISHED, ReplicaHistory, replica_history
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe import status_text as text
 from ftruntime.observe.serve import LivePage
@@ -22,30 +23,38 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import Unreachable
 
 STALE_S = 15.0  # beyond --every; the page then stops trusting its last frame
+WELL_OVER = ("ended", "stopped")
+STATE_WORDS = {"ended": "ended normally", "stopped": "stopped on request", "empty": "empty (not started yet)"}
 EXAMPLES = """\b
 Examples:
   fthsdp status run                        # the folder of fthsdp launch --folder run
   FTHSDP_TOKEN=... fthsdp status host:29600 --job llama --watch
   fthsdp status etcd://10.0.0.1:2379,10.0.0.2:2379 --job llama
   fthsdp status run --json | jq .step
-  fthsdp status run --serve 8080           # a page that follows it
+  fthsdp status run --serve 8080           # a live web page
 """
 
 
 @click.command(epilog=EXAMPLES)
 @click.argument("where", metavar="STORE|RUN")
-@click.option("--job", default="job", show_default=True, help="Name of the job; a run's folder knows it.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object, or one a line with --watch.")
-@click.option("--watch", is_flag=True, help="Go on showing it, until Ctrl-C.")
-@click.option("--every", default=1.0, show_default=True, type=click.FloatRange(0.1, 3600), help="Seconds.")
+@click.option("--job", default="job", show_default=True, help="The job's name. Only needed with STORE.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON; with --watch, one object per line.")
+@click.option("--watch", is_flag=True, help="Refresh the status until Ctrl-C.")
 @click.option(
-    "--serve", metavar="[HOST:]PORT", help="Go on showing it on a page; other machines need its token."
+    "--every",
+    default=1.0,
+    show_default=True,
+    type=click.FloatRange(0.1, 3600),
+    help="Seconds between refreshes.",
+)
+@click.option(
+    "--serve", metavar="[HOST:]PORT", help="Serve a live web page with the job's history, and print its URL."
 )
 def status(where: str, job: str, as_json: bool, watch: bool, every: float, serve: str | None) -> None:
     """Show a job's step, loss, newest checkpoint, replicas, hosts, spares and latest failures.
 
-    RUN is the folder of a run, which also shows a job that has ended or died. STORE names the job's store as
-    FTHSDP_STORE does, with the job's token in FTHSDP_TOKEN.
+    RUN is the folder of a job or a dry run, and also works after it has ended or died. STORE is the address
+    of the job's coordination store, as in FTHSDP_STORE; put the job's token into FTHSDP_TOKEN.
 
     Exit status: 0 the job is alive, has ended or was stopped; 1 it is dead or cannot be reached; 2 bad input.
     """
@@ -83,18 +92,33 @@ def _serve(run: RunStatus, where: str, every: float) -> None:
     """Serve a web page with the job's live status, until Ctrl-C. Raises ConfigError."""
     with LivePage(where) as page:
         print(f"follow it on {page.url}", file=sys.stderr)
-        began = time.monotonic()
+        began, began_unix = time.monotonic(), time.time()
         last: dict[str, Any] = {"states": [], "step": 0, "facts": {}}
         answered = time.time()
+        history = _history(run, _tried(run))
+        page.recall((at - began_unix, states) for at, states in history.changes)
+        marks = [(at - began_unix, replica) for at, replica in history.failures]
         while True:
             found = _tried(run)
+            now = time.monotonic() - began
             if "step" in found:
                 last = frame(found)
                 answered = time.time()
+                if found["status"] in text.OVER and "heard" in found:  # or its past would shrink to a line
+                    last["until"] = now - (answered - found["heard"])
             else:
                 last = _without_news(last, found, answered)
-            page.publish(time.monotonic() - began, **last, stale_seconds=every + STALE_S)
+            page.publish(now, **last, marks=marks, note=history.note, stale_seconds=every + STALE_S)
             time.sleep(every)
+
+
+def _history(run: RunStatus, found: dict[str, Any]) -> ReplicaHistory:
+    if run.folder is not None:
+        return replica_history(run.folder, found.get("status", ""))
+    failures = [
+        (row["time"], row["culprit"]) for row in found.get("failures", ()) if row["kind"] == "failure"
+    ]
+    return ReplicaHistory([], failures, "To see the job's whole history, give fthsdp status its folder.")
 
 
 def frame(found: dict[str, Any]) -> dict[str, Any]:
@@ -102,21 +126,25 @@ def frame(found: dict[str, Any]) -> dict[str, Any]:
     update = found.get("update")
     facts = {
         **({} if update is None else {"loss": text.number_text(update["loss"])}),
-        "a step": f"{found['step_seconds']:.2f} s",
+        "step time": f"{found['step_seconds']:.2f} s",
         "newest checkpoint": text.saved_text(found),
-        "lost so far": f"{sum(found['lost_seconds'].values()):,.1f} s",
+        "time lost": text.short_duration(sum(found["lost_seconds"].values())),
         **({"goodput": f"{found['goodput']:.1%}"} if "goodput" in found else {}),
         **({"spare hosts": str(found["spares"]["count"])} if found.get("spares") else {}),
     }
     if found.get("plain"):  # its steps are not timed
-        del facts["a step"], facts["lost so far"]
+        del facts["step time"], facts["time lost"]
     states = [replica["state"] for replica in found["replicas"]]
     if found["status"] == "stalled":  # the plan still names its contributors, but they do not train
         states = ["waiting" if state == "up" else state for state in states]
-    tables = (text.failure_table(found), text.replica_rows(found), text.host_table(found))
+    if found["status"] in WELL_OVER:  # its processes are gone, as they should be
+        states = [FINISHED] * len(states)
+    lost = [f"time lost: {text.lost_text(found)}"] if "time lost" in facts else []
+    notes = text.Rows("Notes", [], [[line] for line in (*lost, *text.remarks(found))])
+    tables = (text.failure_table(found), text.replica_rows(found), text.host_table(found), notes)
     return {
         "states": states,
-        "title": "; ".join([f"job {found['job']}: {found['status']}", *text.remarks(found)]),
+        "title": _title(found),
         "status": found["status"],
         "step": found["step"],
         "facts": facts,
@@ -129,7 +157,7 @@ def _without_news(last: dict[str, Any], found: dict[str, Any], answered: float) 
     """Return the status page's data for a job whose store has been silent since Unix time ``answered``."""
     return last | {
         "states": ["absent"] * len(last["states"]),
-        "title": f"job {found['job']}: its store has not answered since {text.moment(answered)}",
+        "title": f"{found['job']}: its store has not answered since {text.moment(answered)}",
         "status": "unreachable",
         "alerts": [found["problem"]],
     }
@@ -151,29 +179,32 @@ def shown(found: dict[str, Any]) -> Group:
     return Group(headline, *alerts, *lines, *tables)
 
 
+def _title(found: dict[str, Any]) -> str:
+    return f"{found['job']}: {STATE_WORDS.get(found['status'], found['status'])}"
+
+
 def _summary(found: dict[str, Any]) -> list[str]:
     up = sum(replica["state"] == "up" for replica in found["replicas"])
-    lost = ", ".join(f"{phase} {seconds:.1f}" for phase, seconds in found["lost_seconds"].items() if seconds)
-    lines = [
-        f"job {found['job']}: {found['status']}, step {found['step']}, round {found['round']}, "
-        f"{up} of {len(found['replicas'])} replicas up, {found['step_seconds'] * 1000:.0f} ms a step",
-        f"newest checkpoint: {text.saved_text(found)}",
-    ]
+    first = [_title(found), f"step {found['step']}"]
+    first += [] if found["status"] in WELL_OVER else [f"{up} of {len(found['replicas'])} replicas up"]
+    first += [f"{found['step_seconds'] * 1000:,.0f} ms per step"] if found["step_seconds"] else []
+    lines = [", ".join(first), f"newest checkpoint: {text.saved_text(found)}"]
     if is_plain := found.get("plain"):
-        lines = [f"job {found['job']}: {found['status']}, optimizer step {found['step']}, without a Trainer"]
+        lines = [f"{_title(found)}, optimizer step {found['step']} (the script has no Trainer)"]
     if update := found.get("update"):
         loss, norm = map(text.number_text, (update["loss"], update["grad_norm"]))
         lines.append(f"step {update['step']} had loss {loss} and gradient norm {norm}")
     if spares := found.get("spares"):
         lines.append(f"spare hosts: {text.hosts_text(spares['hosts'], spares['count']) or 'none'}")
     if "goodput" in found:
-        lines.append(f"goodput: {found['goodput']:.1%} of {text.duration(found['elapsed_seconds'])}")
+        elapsed = text.duration(found["elapsed_seconds"])
+        lines.append(f"goodput: {found['goodput']:.1%} (the share of {elapsed} spent on useful training)")
     if is_plain:
         return lines
-    lines += [*text.remarks(found), f"lost seconds: {lost or 'none'}"]
-    if found["reason"] and found["status"] not in text.OVER:
+    lines += [f"time lost: {text.lost_text(found)}", *text.remarks(found)]
+    if found["reason"] and not up and found["status"] not in text.OVER:
         # The table names recovering replicas with their restart, where the plan has their incarnation.
-        lines.append(f"plan: {found['reason'].partition(', catching up: ')[0]}")
+        lines.append(f"last known state: {found['reason'].partition(', catching up: ')[0]}")
     return lines
 
 

@@ -35,8 +35,8 @@ class RunStatus:
 
     def __init__(self, where: str, job: str) -> None:
         self._where = where
-        self._folder = Path(where) if Path(where).is_dir() else None
-        self._has_log = self._folder is not None and (self._folder / "store" / LOG).exists()
+        self.folder = Path(where) if Path(where).is_dir() else None
+        self._has_log = self.folder is not None and (self.folder / "store" / LOG).exists()
         self.job = job
         self._connection()
 
@@ -46,15 +46,15 @@ class RunStatus:
         try:
             at = self._connection()
             if at is None:
-                raise Unreachable(f"{self._folder}/{CONNECT} cannot be read, so the store was not asked")
+                raise Unreachable(f"{self.folder}/{CONNECT} cannot be read, so the store was not asked")
             found = look(at)
         except Unreachable as error:
             found = self._from_files(error)
         if found.get("finished") and found["status"] in ("running", "ended", DEAD):
             found["status"] = "ended" if found["stops_after"] is None else "stopped"
         _notice_silence(found)
-        if self._folder is not None:
-            self._add_from_folder(self._folder, found)
+        if self.folder is not None:
+            self._add_from_folder(self.folder, found)
         return found
 
     def _connection(self) -> Connect | None:
@@ -69,17 +69,17 @@ class RunStatus:
         return at
 
     def _from_files(self, error: Unreachable) -> dict[str, Any]:
-        if self._folder is None or not (self._folder / "store" / LOG).exists():
+        if self.folder is None or not (self.folder / "store" / LOG).exists():
             raise error
         try:
-            view, reports, written, served = at_rest.remains(self._folder / "store")
+            view, reports, written, served = at_rest.remains(self.folder / "store")
         except (OSError, DamagedLog) as unreadable:
             raise Unreachable(f"{error}; and its log cannot be read: {unreadable}") from None
-        reports = _with_history(reports, self._folder)
+        reports = _with_history(reports, self.folder)
         found: dict[str, Any] = {"job": self.job, "problem": str(error), "heard": written}
         if served:
             return found | status(view, reports)
-        if is_claimed(self._folder):  # by the launcher, which starts the store again
+        if is_claimed(self.folder):  # by the launcher, which starts the store again
             return found | status(view, reports) | {"status": "stalled"}
         found |= status(msgspec.structs.replace(view, leased=()), reports)
         found |= {"status": _how_it_ended(view, reports), "waits": [], "spares": None}

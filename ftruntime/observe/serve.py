@@ -11,6 +11,7 @@ import ipaddress
 import json
 import secrets
 from collections import deque
+from collections.abc import Iterable
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from importlib.resources import files
@@ -83,13 +84,19 @@ class LivePage:
     ) -> None:
         self.close()
 
+    def recall(self, changes: Iterable[tuple[float, list[str]]]) -> None:
+        """Add the replicas' states at times before the first ``publish``."""
+        with self._news:
+            self._changes.extend(changes)
+
     def publish(self, time: float, states: list[str], **facts: Any) -> None:
         """Publish the job's status at ``time`` (seconds).
 
-        states: each replica's state: "up", "down" or "restarting"; any other value means recovering
+        states: each replica's state: "up", "down", "restarting" or "finished"; others mean recovering
         facts:  the other fields of the update: title, step, steps (if they are known), facts (name -> text).
                 A real job adds status, alerts (lines), tables, and stale_seconds, the age at which the page
-                treats the update as out of date
+                treats the update as out of date. It may add until, the time at which the chart ends, marks,
+                the (time, replica) of failures whose states are not known, and a note on the chart
         """
         with self._news:
             if not self._changes or self._changes[-1][1] != states:

@@ -11,7 +11,6 @@ from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.description import compared, some
 from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import MemberId, Replica
-from ftruntime.protocol.plan import Catcher
 from ftruntime.protocol.record import Record
 from ftruntime.protocol.skips import ahead
 from ftruntime.protocol.store import View
@@ -238,7 +237,7 @@ def _replica(
     member = MemberId(replica, head.incarnations[replica][0])
     record = next((record for record in view.records if record.member == member), None)
     catcher = head.plan.catcher(member)
-    state = _state(head, view, member, catcher)
+    state = replica_state(head, view, member)
     own = report if report is not None and report.incarnation == member.incarnation else None
     held = head.end.step if state == UP else 0 if record is None else record.held.step
     slow = "" if own is None or state == DOWN else own.slow
@@ -276,7 +275,7 @@ def _cause(failures: list[dict[str, Any]], replica: Replica) -> str:
     return str(min(own, key=lambda row: row["kind"] != "failure")["cause"]) if own else ""
 
 
-def _state(head: Head, view: View, member: MemberId, catcher: Catcher | None) -> str:
+def replica_state(head: Head, view: View, member: MemberId) -> str:
     if member.incarnation == 0:
         return ABSENT
     if member not in view.leased:
@@ -285,4 +284,4 @@ def _state(head: Head, view: View, member: MemberId, catcher: Catcher | None) ->
         return WAITING
     if member in head.plan.contributors:
         return UP
-    return CATCHING_UP if catcher is not None else WAITING
+    return CATCHING_UP if head.plan.catcher(member) is not None else WAITING

@@ -7,6 +7,7 @@ import time
 from typing import Any, Final, NamedTuple
 
 from ._global_batch import GlobalBatch
+from .stalls import cause_words
 from .start_phases import PHASES, describe_return
 
 Found = dict[str, Any]  # the result of ``status.status``
@@ -29,6 +30,19 @@ def duration(seconds: float) -> str:
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
     return f"{max(0.0, seconds):.0f} s"
+
+
+def short_duration(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds < 10 else duration(seconds)
+
+
+def lost_text(found: Found) -> str:
+    """Name the causes of lost time, the greatest first."""
+    causes = sorted(found["lost_seconds"].items(), key=lambda cause: -cause[1])
+    named = [
+        f"{cause_words(cause)} {short_duration(seconds)}" for cause, seconds in causes if seconds >= 0.05
+    ]
+    return ", ".join(named) or "none"
 
 
 def moment(unix_s: float) -> str:
@@ -88,9 +102,9 @@ def remarks(found: Found) -> list[str]:
     if batch := found.get("global_batch"):
         lines.append(str(GlobalBatch(**batch)))
     if (share := found.get("all_reduce_share")) is not None:
-        lines.append(f"{share:.1%} of a step waits for the all-reduce")
+        lines.append(f"waiting for the all-reduce takes {share:.1%} of a step")
     if counts := found.get("failure_counts"):
-        lines.append(f"failures in all launches: {', '.join(f'{n} {code}' for code, n in counts.items())}")
+        lines.append(f"failures so far, by cause: {', '.join(f'{code} ({n})' for code, n in counts.items())}")
     if back := found.get("rollback"):
         lines.append(
             f"rolled back from step {back['from_step']} to step {back['to_step']} ({back['source']})"
@@ -98,7 +112,7 @@ def remarks(found: Found) -> list[str]:
     if found.get("stops_after") is not None:
         lines.append(f"told to stop after step {found['stops_after']}")
     if found.get("samples_to_skip"):
-        lines.append(f"told to skip samples, of which {found['samples_to_skip']} lie ahead")
+        lines.append(f"told to skip samples; {found['samples_to_skip']} are still to be skipped")
     return lines
 
 
@@ -110,7 +124,7 @@ def replica_rows(found: Found) -> Rows:
         troubled = [replica for replica in replicas if replica["state"] != "up" or replica["cause"]]
         title = f"{len(troubled)} of {len(replicas)} replicas need attention (--json has all)"
         replicas = troubled[:MOST_ROWS]
-    columns = ["replica", "restart", "state", "step", "hosts", "doing", "cause"]
+    columns = ["replica", "restarts", "state", "step", "hosts", "doing", "cause"]
     return Rows(title, columns, [_replica_row(replica, found["status"]) for replica in replicas])
 
 
@@ -165,9 +179,8 @@ def _replica_row(replica: Found, job_status: str) -> list[str]:
         state = job_status
     doing = replica["phase"]
     if state == "catching up" and replica["ranges"]:
-        doing = (
-            f"{replica['staged']} of {replica['ranges']} ranges from {', '.join(map(str, replica['donors']))}"
-        )
+        donors = ", ".join(map(str, replica["donors"]))
+        doing = f"state transfer from replica {donors}: {replica['staged'] / replica['ranges']:.0%}"
     elif state == "catching up":
         doing = f"{replica['behind']} steps behind"
     # A replica that trains writes no record, so the step of one that has died since is not known.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -130,15 +131,23 @@ def history_of(folder: Path) -> Iterator[LoggedRequest]:
 def register_in(folder: Path) -> Register:
     """Replay the write-ahead log in ``folder``, without locking or changing it, and return the resulting
     head, records and leases. Raises DamagedLog and OSError."""
+    last = deque(replayed(folder), maxlen=1)
+    return last[0][1] if last else Register()
+
+
+def replayed(folder: Path) -> Iterator[tuple[float | None, Register]]:
+    """Yield the store's time and its content after each change in the log in ``folder``. The time is None
+    for the snapshot with which a compacted log begins. Raises DamagedLog and OSError."""
     path = folder / LOG
     register = Register()
     for record in _decoded(each_record(path), path):
         if isinstance(record, Snapshot):
             register = record.restored()[0]
+            yield None, register
         elif isinstance(record, LoggedRequest):
             register.execute(record.request, record.time)
             register.changes.clear()
-    return register
+            yield record.time, register
 
 
 def _decoded(bodies: Iterable[bytes], path: Path) -> Iterator[Snapshot | LoggedRequest | LoggedEndpoint]:

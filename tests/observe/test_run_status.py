@@ -88,7 +88,7 @@ def test_the_status_numbers_restarts_as_the_launcher_does_before_they_join(tmp_p
     leave_behind(tmp_path)
     write_pulse(tmp_path / "store", [Report("launcher", 0, 3, time.time(), "resting")])
     rows = replica_rows(RunStatus(str(tmp_path), "job").read())
-    assert [row[rows.columns.index("restart")] for row in rows.rows] == ["2", ""]
+    assert [row[rows.columns.index("restarts")] for row in rows.rows] == ["2", ""]
 
 
 def test_a_live_store_that_cannot_be_reached_is_read_from_its_files(tmp_path):
@@ -157,5 +157,5 @@ def test_a_browser_shows_a_dead_job_and_notices_that_the_server_has_gone(tmp_pat
         page.publish(1.0, **command.frame(RunStatus(str(tmp_path), "job").read()), stale_seconds=1000)
         Thread(target=close_when_read).start()
         became, complaints = opened(page.url, tmp_path)
-    assert not complaints and "<td>gpu7</td>" in became and ">job job: dead<" in became
+    assert not complaints and "<td>gpu7</td>" in became and ">job: dead<" in became
     assert 'class="verdict unknown" id="state">NO NEWS<' in became

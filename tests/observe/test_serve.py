@@ -138,5 +138,5 @@ def test_a_status_is_converted_to_a_frame_of_the_page():
     }
     shown = frame(found)
     assert (shown["step"], shown["states"]) == (7, ["up", "down"])
-    assert shown["facts"]["lost so far"] == "2.0 s"
+    assert shown["facts"]["time lost"] == "2.0 s"
     assert [cells[1:3] for cells in shown["tables"][0]["rows"]] == [["1", "killed"]]
