@@ -22,6 +22,7 @@ class FailedCase:
     output:  the file with all that the job printed
     replay:  a command that runs it again
     alike:   the other cases in which the same things went wrong
+    chart:   the lines that draw its replicas by steps
     """
 
     case: str
@@ -29,10 +30,12 @@ class FailedCase:
     output: Path
     replay: str
     alike: list[str] = field(default_factory=list)
+    chart: list[str] = field(default_factory=list)
 
     def lines(self) -> Iterator[str]:
         yield f"FAILED: {self.case}"
         yield from (f"  {finding}" for finding in self.findings)
+        yield from (f"  {line}" for line in self.chart)
         yield from (f"  same failure: {case}" for case in self.alike)
         yield f"  the job's output: {self.output}"
         yield f"  replay: {self.replay}"

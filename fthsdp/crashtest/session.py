@@ -20,6 +20,7 @@ from faultinject import kind_of
 from faultinject.check import check_fault
 from ftruntime.protocol.errors import ConfigError
 
+from ._chart import chart_of
 from .compare import Comparison
 from .faults import Case, Menu, as_json, describe
 from .findings import Aspect, Finding, matches
@@ -425,7 +426,9 @@ class CrashTest:
         return outcome
 
     def _fail(self, what: str, findings: list[Finding], run: Run, case: Case = ()) -> None:
-        self.report.failures.append(FailedCase(what, findings, run.output, self.replay_command(case)))
+        chart = chart_of(run, self.judge.expected, findings) if case else []
+        failure = FailedCase(what, findings, run.output, self.replay_command(case), chart=chart)
+        self.report.failures.append(failure)
 
     def replay_command(self, case: Case) -> str:
         """Return the shell command that runs ``case`` again."""

@@ -14,7 +14,7 @@ MEANINGS: Final = {
     FAULT: "fault injected",
     OUT: "down or recovering",
     PARTLY: "down for some of these steps",
-    WRONG: "wrong result",
+    WRONG: "a check first fails",
 }
 Row = tuple[str, list[str]]  # its label, and a mark for each column
 
