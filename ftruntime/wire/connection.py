@@ -37,6 +37,7 @@ KEEPALIVE: Final = {
 }
 PROBE_S: Final = 5  # between the probes of ``probe_often``
 MAX_PROBES: Final = 127  # that Linux allows
+_TRIES: Final = slice(2, 4)  # the bytes of ``struct tcp_info`` that are tcpi_retransmits and tcpi_probes
 
 Decode = Callable[[Buffer], Any]
 Landing = Callable[[Any, int], memoryview | None]
@@ -158,6 +159,14 @@ class Connection:
         with contextlib.suppress(OSError):  # it is closed already
             self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, min(probes, MAX_PROBES))
             self.lose_after(seconds)
+
+    def unanswered_tries(self) -> int:
+        """Return how many of TCP's retransmissions or probes in a row the peer's host has not answered. A
+        process that merely does not read has none."""
+        try:
+            return max(self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TRIES.stop)[_TRIES])
+        except OSError:  # it is closed already, or a sandbox lacks the option
+            return 0
 
     def _flush(self) -> None:
         """Send queued frames without blocking. Frames that completion callbacks send meanwhile are queued."""

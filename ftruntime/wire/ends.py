@@ -164,6 +164,19 @@ class Dial:
         self._left, self._share = found, DIAL_S * self._loop.patience / len(found)
         self._try()
 
+    def hurry(self) -> None:
+        """Connect anew if the host has not answered yet, since TCP would ask it again only after seconds."""
+        if self._sock is not None:
+            self._close_socket()
+            self._try()
+
+    def _close_socket(self) -> None:
+        if self._sock is not None:
+            self._loop.forget(self._sock)
+            with contextlib.suppress(OSError):
+                self._sock.close()
+            self._sock = None
+
     def _try(self) -> None:
         self._timer.cancel()
         self._timer = self._loop.after(self._share, self._late)
@@ -183,6 +196,7 @@ class Dial:
             self._loop.watch(self._sock, WRITE, self._connected)
         else:
             self._timer.cancel()
+            self._close_socket()
             self._loop.soon(lambda: self._fail(os.strerror(status)))
 
     def _connected(self, mask: int) -> None:
@@ -204,11 +218,7 @@ class Dial:
     def _fail(self, reason: str) -> None:
         """Try the next address after one has failed. After the last, report each different reason once."""
         self._timer.cancel()
-        if self._sock is not None:
-            self._loop.forget(self._sock)
-            with contextlib.suppress(OSError):
-                self._sock.close()
-            self._sock = None
+        self._close_socket()
         if reason not in self._reasons:
             self._reasons.append(reason)
         self._left = self._left[1:]

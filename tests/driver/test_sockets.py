@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import os
+import socket
 import subprocess
 import time
 
 import psutil
 import pytest
 
+from ftruntime.wire import Connection, Loop
 from ftruntime.wire.interface import confine_libraries
 from tests.processes import FTHSDP
 from tests.stores.etcd import Etcd, needs_etcd
@@ -92,3 +94,21 @@ def test_gloo_keeps_the_users_own_interface(monkeypatch):
         patch.setattr(os, "environ", {"GLOO_SOCKET_IFNAME": "ib0"})
         confine_libraries("127.0.0.1")
         assert os.environ == {"GLOO_SOCKET_IFNAME": "ib0"}
+
+
+@pytest.mark.slow
+def test_the_kernel_counts_unanswered_tries_for_a_lost_host_but_not_for_a_peer_that_does_not_read():
+    with namespace(), socket.create_server(("127.0.0.1", 0)) as server:
+        lost, full = (Connection(Loop(), socket.create_connection(server.getsockname()), None) for _ in "ab")
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                full.sock.send(bytes(1 << 20))
+        time.sleep(2)  # for three probes of the full window
+        assert lost.unanswered_tries() == 0 and full.unanswered_tries() < 2
+        ip("link set lo down")
+        lost.sock.send(b"x")
+        deadline = time.monotonic() + 60
+        while lost.unanswered_tries() < 3:
+            assert time.monotonic() < deadline
+            time.sleep(0.1)
+        lost.close(), full.close()

@@ -68,6 +68,7 @@ class Socket(Descriptor):
         self._has_ended = False
         self._error = 0
         self._heard_s = kernel.now
+        self._retransmissions = 0  # in a row that were not answered
 
     def setblocking(self, blocks: bool) -> None:
         assert not blocks, "blocking sockets are not simulated"
@@ -75,7 +76,9 @@ class Socket(Descriptor):
     def setsockopt(self, level: int, option: int, value: object) -> None:
         self._options[level, option] = value
 
-    def getsockopt(self, level: int, option: int) -> int:
+    def getsockopt(self, level: int, option: int, size: int = 0) -> int | bytes:
+        if (level, option) == (socket.IPPROTO_TCP, socket.TCP_INFO):
+            return bytes((0, 0, self._retransmissions, 0))[:size]
         assert option == socket.SO_ERROR
         return self._error
 
@@ -223,6 +226,7 @@ class Socket(Descriptor):
         if not network.connects(self.host, peer.host):
             timeout_s = self._option(socket.TCP_USER_TIMEOUT, 0) / 1e3 or GIVE_UP_S
             left_s = flight[0][0] + timeout_s - kernel.now
+            self._retransmissions += retry_s > RETRANSMIT_S
             if left_s < LATENCY_S or not self.host.has_power:
                 self.fail(errno.ETIMEDOUT)
             else:
@@ -234,6 +238,7 @@ class Socket(Descriptor):
             kernel.after(due_s - kernel.now + LATENCY_S, partial(self.fail, errno.ECONNRESET))
         else:
             self._heard_s = peer._heard_s = kernel.now
+            self._retransmissions = 0
             while flight and flight[0][0] <= kernel.now + LATENCY_S:
                 data = flight.popleft()[1]
                 peer._received += data

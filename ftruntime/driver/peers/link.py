@@ -9,12 +9,21 @@ Each direction is a connection of its own, owned by the sender: it dials, notice
               AWAY       refused, or another life answers: queued frames are lost
     UP        REDIALLING the connection broke, but the process may live: it is dialled again at once
               AWAY       ... within the own replica, where nothing may be lost
+              STALE      TCP has retransmitted in vain for seconds: a second connection is dialled
+    STALE     UP         that has succeeded, and replaces the first: frames in flight are lost
+              REDIALLING the first connection broke
     REDIALLING UP        the same life answered: frames in flight are lost, a transient error
               AWAY       the redial failed: the peer is lost
     AWAY      DIALLING   a later life has an endpoint; or after a delay, as a stopped process may resume
 
 So a dead process is reported as ``lost`` within one round trip, and a mere reset as ``reconnected``. Frames
 to a rank of another replica that is unknown or away are refused.
+
+Note [After an outage]
+TCP doubles its pauses, so a connection stays mute for up to as long again as an outage has lasted, and a dial
+for seconds. The replica would be back at the store meanwhile, and the others would wait for its catch-up, or
+for its part in their ring. So a stale connection is replaced, and the first link that comes up again makes
+the others ``hurry``, at both of its ends.
 """
 
 from __future__ import annotations
@@ -22,6 +31,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -34,8 +44,9 @@ from ftruntime.wire import QUEUED, TURN, Connection, Dial, Frame, Loop, PeerIden
 REST_S: Final = 1.0  # before a peer that is away is tried again
 # The loss of a connection within a replica ends it, so the leader's timeouts decide that, and not TCP's.
 MATE_S: Final = 2 * OUTAGE_S
-# TCP doubles its pauses, so a connection that outlived a longer outage would stall the ring again after it.
-SILENT_S: Final = 30.0
+SILENT_S: Final = 30.0  # after so long without an acknowledgement, a peer that cannot be dialled is lost
+STALE_TRIES: Final = 5  # these take TCP 6 s, and its next pause is longer than a dial's
+CHECK_S: Final = 2.0  # between two looks at TCP's tries, while frames are being sent
 WAITING: Final = 4096  # frames kept for a connection that is being made
 
 
@@ -55,15 +66,18 @@ class LinkState(enum.IntEnum):
     UP = 2
     REDIALLING = 3
     AWAY = 4
+    STALE = 5
 
 
 MOVES: Final = {
     LinkState.UNKNOWN: {LinkState.DIALLING},
     LinkState.DIALLING: {LinkState.UP, LinkState.AWAY, LinkState.DIALLING},
-    LinkState.UP: {LinkState.REDIALLING, LinkState.AWAY, LinkState.DIALLING},
+    LinkState.UP: {LinkState.REDIALLING, LinkState.AWAY, LinkState.DIALLING, LinkState.STALE},
+    LinkState.STALE: {LinkState.UP, LinkState.REDIALLING, LinkState.AWAY, LinkState.DIALLING},
     LinkState.REDIALLING: {LinkState.UP, LinkState.AWAY, LinkState.DIALLING},
     LinkState.AWAY: {LinkState.DIALLING},
 }
+_CONNECTED: Final = (LinkState.UP, LinkState.STALE)
 _decode = decoder(Registration)
 
 
@@ -74,6 +88,7 @@ class LinkCallbacks(NamedTuple):
     reconnected: Callable[[Address, str], object]
     settled: Callable[[], object]
     lives: KnownLives
+    returned: Callable[[], object] = lambda: None  # it is up again, so an outage may have ended
 
 
 class KnownLives:
@@ -139,11 +154,18 @@ class Link:
         self._awaited_life = 0
         self.takes_joined = False  # of the peer on the present connection
         self._moves = 0
+        self._attempt: Dial | None = None
+        self._is_interrupted = False  # since a connection or a dial to this life has failed
+        self._has_sent = self._is_checking = False
 
     @property
     def mate(self) -> bool:
         """Whether the peer belongs to the same replica as this rank."""
         return self.address[0] == self._me().replica
+
+    @property
+    def is_connected(self) -> bool:
+        return self.state in _CONNECTED
 
     @property
     def queued(self) -> bool:
@@ -159,7 +181,8 @@ class Link:
         was = self.state
         self._endpoint = endpoint
         self._source = source
-        if was in (LinkState.UP, LinkState.REDIALLING) and former is not None:
+        self._is_interrupted = False
+        if was in (*_CONNECTED, LinkState.REDIALLING) and former is not None:
             self._close()
             self._report(former, "a later life of it has begun")
         self._reported = self._is_loss_unheeded = False
@@ -177,8 +200,9 @@ class Link:
         """Send ``frame``, keep it until the connection is up, or report that the peer is away."""
         if self._is_outdated and len(self._waiting) < WAITING:
             self._waiting.append(frame)
-        elif self.state is LinkState.UP and self._connection is not None:
+        elif self._connection is not None:
             self._connection.send(frame)
+            self._note_sending()
         elif self.state is LinkState.AWAY or (self.state is LinkState.UNKNOWN and not self.mate):
             self._loop.soon(self._refuse)
         elif len(self._waiting) < WAITING:
@@ -203,13 +227,54 @@ class Link:
 
     def renew(self) -> None:
         """Close the connection and redial. The callback ``reconnected`` or ``lost`` reports the outcome."""
-        if self.state is LinkState.UP:
+        if self.is_connected:
             self._close()
             self._broke("a fresh connection is wanted")
         elif self.state is not LinkState.REDIALLING:
             self._loop.soon(self._refuse)
 
+    def hurry(self) -> None:
+        """Dial at once if the link is interrupted. See Note [After an outage]."""
+        if self._endpoint is None or self.mate:
+            return
+        if self.state is LinkState.AWAY:
+            self._dial()
+        elif self.state is LinkState.UP:
+            self._replace_if_stale()
+        elif self._is_interrupted and self._attempt is not None:
+            self._attempt.hurry()
+        elif self.state is LinkState.STALE:
+            self._dial_replacement(self._moves)
+
     # -- the connection ------------------------------------------------------------------------
+
+    def _note_sending(self) -> None:
+        self._has_sent = True
+        if not self._is_checking and not self.mate:
+            self._is_checking = True
+            self._loop.after(CHECK_S, self._check)
+
+    def _check(self) -> None:
+        """Look for a stale connection until what was sent has arrived. An idle one needs no timer."""
+        self._is_checking = self._replace_if_stale() > 0 or self._has_sent
+        self._has_sent = False
+        if self._is_checking:
+            self._loop.after(CHECK_S, self._check)
+
+    def _replace_if_stale(self) -> int:
+        """Return the unanswered tries of a connection that is up."""
+        if self.state is not LinkState.UP or self._connection is None:
+            return 0
+        tries = self._connection.unanswered_tries()
+        if tries >= STALE_TRIES:
+            self._move(LinkState.STALE)
+            self._dial_replacement(self._moves)
+        return tries
+
+    def _dial_replacement(self, moves: int) -> None:
+        if moves == self._moves and self._endpoint is not None and self._attempt is None:
+            again = partial(self._dial_replacement, moves)
+            self._reach(self._endpoint, self._up, lambda why: self._loop.after(REST_S, again))
 
     def _dial(self) -> None:
         assert self._endpoint is not None
@@ -220,7 +285,7 @@ class Link:
         self,
         endpoint: RankEndpoint,
         met: Callable[[Connection, PeerIdentity], None],
-        failed: Callable[[str], None],
+        failed: Callable[[str], object],
     ) -> None:
         """Dial ``endpoint``; the result is ignored if the link was closed or has changed state meanwhile."""
         moves = self._moves
@@ -237,18 +302,23 @@ class Link:
                 endpoint.life,
             ):
                 connection.close()
-                failed(f"rank {who.replica}/{who.position} in its life {who.life} answers instead")
+                refused(f"rank {who.replica}/{who.position} in its life {who.life} answers instead")
             else:
                 met(connection, who)
 
         def refused(reason: str) -> None:
             if not outdated():
+                self._attempt = None
                 failed(reason)
 
-        Dial(self._loop, endpoint.endpoint, self._token, self._me(), _decode, arrived, refused, self._source)
+        self._attempt = Dial(
+            self._loop, endpoint.endpoint, self._token, self._me(), _decode, arrived, refused, self._source
+        )
 
     def _up(self, connection: Connection, who: PeerIdentity) -> None:
-        reconnected = self.state is LinkState.REDIALLING or self._is_loss_unheeded
+        reconnected = self.state in (LinkState.REDIALLING, LinkState.STALE) or self._is_loss_unheeded
+        has_returned = self._is_interrupted
+        self._close()
         self._move(LinkState.UP)
         self._reported = self._is_loss_unheeded = False
         self._connection = connection
@@ -267,6 +337,9 @@ class Link:
             self._callbacks.reconnected(self.address, "the connection was reset")
         while self._waiting:
             connection.send(self._waiting.popleft())
+            self._note_sending()
+        if has_returned:
+            self._callbacks.returned()
         self._callbacks.settled()
 
     def _registered(self, who: PeerIdentity, said: Registration) -> None:
@@ -334,3 +407,6 @@ class Link:
         self.state = state
         self.takes_joined = False
         self._moves += 1
+        self._attempt = None
+        if state is not LinkState.DIALLING:
+            self._is_interrupted = state is not LinkState.UP

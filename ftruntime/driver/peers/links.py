@@ -111,8 +111,8 @@ class Links:
         self.lives = KnownLives()
         self.card = b""
         self._callbacks = {
-            "ring": LinkCallbacks(self._unreachable, reconnected, settled, self.lives),
-            "bulk": LinkCallbacks(lost, _ignore_reconnection, settled, self.lives),
+            "ring": LinkCallbacks(self._unreachable, reconnected, settled, self.lives, self._hurry),
+            "bulk": LinkCallbacks(lost, _ignore_reconnection, settled, self.lives, self._hurry),
         }
         self._endpoints: dict[Address, RankEndpoint] = {}
         self._links: dict[tuple[Address, str], Link] = {}
@@ -131,7 +131,8 @@ class Links:
     # -- out -----------------------------------------------------------------------------------
 
     def send(self, to: Address, message: m.Message) -> None:
-        if type(message) is m.Join:  # a new ring has not heard of an earlier loss, and would time out
+        # A new ring, tap or fetch has not heard of an earlier loss, and would time out.
+        if type(message) in (m.Join, m.RangeRequest) or (type(message) is m.TapAck and not message.count):
             self._link(to, "ring").report_again()
         self.transfer(to, Frame(message), bulk=type(message) in BULK)
 
@@ -149,7 +150,7 @@ class Links:
 
     def up(self, peer: Address) -> bool:
         link = self._links.get((peer, "ring"))
-        return link is not None and link.state is LinkState.UP
+        return link is not None and link.is_connected
 
     def takes_joined(self, peer: Address) -> bool:
         """Whether ``peer`` has announced that it accepts several gradient chunks in one frame."""
@@ -197,6 +198,10 @@ class Links:
                 self._aim(link, self._endpoints[address])
         return link
 
+    def _hurry(self) -> None:
+        for link in self._links.values():
+            link.hurry()
+
     def _unreachable(self, peer: Address, incarnation: Incarnation, reason: str) -> None:
         """Report the loss of an outgoing connection. If a rank of this replica has ended, its last message
         may still be on its way, and may say that the job is over. ``_left`` reports the loss after that."""
@@ -241,6 +246,9 @@ class Links:
             connection.send(Frame(Registration(me.incarnation, self.card, joined=True)))
         if not mate and (bulk := self._links.get((source, "bulk"))) is not None:
             bulk.await_life(who.life)
+        for lane in ("ring", "bulk"):  # see Note [After an outage]
+            if (link := self._links.get((source, lane))) is not None:
+                link.hurry()
         if who.lane == "bulk":
             if self._bulk_lives.get(source) == who.life:
                 self.on_redial(source)
@@ -285,5 +293,5 @@ def _turn(lane: str) -> int:
 
 
 def _ignore_reconnection(peer: Address, reason: str) -> None:
-    """Ignore a reset of the connection for catch-up data. The catcher sees the new connection, and either
-    requests the lost data again or fetches a newer state that makes it unnecessary."""
+    """Ignore a reset of the connection for catch-up data. The catcher sees the new connection, and
+    requests the lost data again."""
