@@ -157,7 +157,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     worker_timeout: float = 300.0
     clock: Literal["virtual", "wall"] = "virtual"
     speed: float = 1.0
-    revision: Literal[1, 2, 3, 4, 5, 6, 7, 8] = JOB.revision
+    revision: Literal[1, 2, 3, 4, 5, 6, 7, 8, 9] = JOB.revision
     restart_rules: Literal[0, 1, 2] = 2
     overrides: dict[str, Any] = {}
 

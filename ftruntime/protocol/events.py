@@ -115,7 +115,7 @@ class Reconnected(Event, frozen=True, array_like=True, tag=True, gc=False):
 
 
 class RangesLost(Event, frozen=True, array_like=True, tag=True, gc=False):
-    """A connection to or from ``peer`` was replaced, so the ranges that it was asked for may never come."""
+    """A connection to or from ``peer`` was replaced, so the ranges and sums that it owes may never come."""
 
     peer: Replica
 

@@ -408,6 +408,10 @@ class Member(Voter):
 
     def _tap_ack(self, source: Address, message: m.TapAck, now: float, out: list[Effect]) -> None:
         share = self.shares.get(message.round)
+        tap = share.source if share is not None and share.source else self._taps.get(message.round)
+        if tap is not None and message.count == 0 and self._config.revision > 8:
+            if tap.has_posted_to(MemberId(message.replica, message.incarnation)):  # ``TapSink.ask_again``
+                tap.learner_lost(message.replica, message.incarnation)
         if share is not None and share.source is not None:
             share.source.ack(message, out)
         elif message.round in self._taps:
@@ -417,6 +421,13 @@ class Member(Voter):
             self._keep_early(source, message, message.round)
         elif message.count == 0:
             out.append(Send(source, m.TapEnd(message.round, self.me.incarnation)))
+
+    def ask_again(self, donor: Replica, out: list[Effect]) -> None:
+        """Repeat the requests for ranges and for sums, which a replaced connection may have lost."""
+        super().ask_again(donor, out)
+        for share in self.shares.values():
+            if share.sink is not None:
+                share.sink.ask_again(donor, out)
 
     def _retire_taps(self, out: list[Effect]) -> None:
         """Free the summed gradients kept for catchers, once all are sent or ``served_rounds`` have passed."""

@@ -10,7 +10,8 @@ the rest will not come. A dead one is forgotten.
     OPEN    gets finished chunks,    ENDED (the buffer is reused before all are posted)
             ``window`` unacknowledged
     ENDED   told with TapEnd         - (asking again is answered with TapEnd again)
-    (lost)  forgotten                - (asking is answered with TapEnd)
+    (lost)  forgotten, also if it    - (asking is answered with TapEnd)
+            asks anew after a post
 
     the sink       leaves to
     -------------  -----------------------------------------------------------------------
@@ -133,6 +134,9 @@ class TapSource:
         elif message.count == 0:
             self._tell_end(learner, out)
 
+    def has_posted_to(self, member: MemberId) -> bool:
+        return member in self._learners and self._learners[member].posted > 0
+
     def learner_lost(self, replica: Replica, incarnation: Incarnation) -> None:
         """Stop serving a learner, but remember it so that a later request gets a TapEnd."""
         if self._learners.pop(MemberId(replica, incarnation), None) is not None:
@@ -207,6 +211,14 @@ class TapSink:
         """Ask the sender to start forwarding summed chunks, including those that it has already finished."""
         if not self.complete:
             self._ack(out)
+
+    def ask_again(self, source: Replica, out: list[Effect]) -> None:
+        """Repeat the first request after a connection to or from ``source`` was replaced. A source that has
+        posted chunks then ends the tap. They may be lost, and copies could overwrite sums that are in use."""
+        if source == self._source.replica and not self._settled():
+            out.append(
+                Send((source, self._position), TapAck(self.round, self._me.replica, self._me.incarnation, 0))
+            )
 
     def chunk(self, source: Replica, message: Tap, out: list[Effect]) -> None:
         """A finished chunk arrived from ``source``: store it if it is the next one."""
