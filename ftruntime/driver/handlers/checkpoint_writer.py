@@ -75,7 +75,7 @@ class CheckpointWriter:
         self._queue: Callable[[Callable[[], object]], None] = loop.soon if inline else self._tasks.put
         if shelf is not None and not inline:
             self._disk.start()
-        self._waiting = 0
+        self._unwritten: list[str] = []  # the saves from which the storage has yet to return
         self.refusal = ""  # why the state must not be saved any more
         self._is_ending = False
         self._recorded: tuple[Checkpoint, ...] = ()
@@ -89,7 +89,7 @@ class CheckpointWriter:
     @property
     def is_writing(self) -> bool:
         """Whether the storage has yet to return from a save."""
-        return self._waiting > 0
+        return bool(self._unwritten)
 
     def save(self, name: str, done: Callable[[str], object], sealed_as: Written | None = None) -> None:
         """Write the current state as a shard of checkpoint ``name``. ``done`` gets an error text or "". There
@@ -105,7 +105,7 @@ class CheckpointWriter:
         def written(reason: str) -> None:
             nonlocal is_written
             is_written = True
-            self._waiting -= 1
+            self._unwritten.remove(name)
             self._last = self._last if reason else name
             if reason:  # a checkpoint that a dead leader has not deleted may fill the disk
                 self._rotate()
@@ -123,8 +123,8 @@ class CheckpointWriter:
 
         overdue_s = OVERDUE_S + size / USUAL_BPS
         self._loop.after(overdue_s, alert_if_overdue)
-        self._waiting += 1
-        why = self.refusal or ("" if self._waiting <= WAITING else TOO_SLOW)
+        self._unwritten.append(name)
+        why = self.refusal or ("" if len(self._unwritten) <= WAITING else TOO_SLOW)
         self._snapshots.copy_for_checkpoint(
             lambda state, reason: self._queue(lambda: write(state, reason)), why
         )
@@ -178,7 +178,11 @@ class CheckpointWriter:
             reason = _failure(lambda: found.append(shelf.read(name, size)))
             self._loop.call(lambda: end(reason))
 
-        self._queue(read)
+        if self._seal is not None and self._unwritten and name not in self._unwritten:
+            # A rollback must not wait for the save of a state that it gives up.
+            RankThread(target=read, name="ft-restore", daemon=True).start()
+        else:
+            self._queue(read)
 
     def _once_in_time(self, done: Callable[[str], object], seconds: float) -> Callable[[str], None]:
         """Wrap ``done`` so that it runs only once. If the wrapper is not called within ``seconds``, ``done``
