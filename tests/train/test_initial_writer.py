@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from ftruntime.train.checkpoints import initial_state
 from ftruntime.train.checkpoints.initial_state import WriterTurns
 
 LONG_S = 1000.0
@@ -30,6 +33,18 @@ def test_one_other_replica_follows_a_failed_write(claim):
 
 def test_a_restarted_writer_writes_at_once(claim):
     assert [WriterTurns(claim, replica, LONG_S).wait(0) for replica in (0, 1, 0)] == ["", None, ""]
+
+
+def test_a_writer_is_replaced_long_before_its_time_is_over_once_its_heartbeat_stops(claim, monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(initial_state, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    assert WriterTurns(claim, 0, LONG_S).wait(0) == ""
+    other = WriterTurns(claim, 1, LONG_S)
+    for now[0] in (101.0, 202.0):
+        claim.with_name("heartbeat-0").write_text(str(now))
+        assert other.wait(-1) is None
+    now[0] = 303.0
+    assert other.wait(-1) == ""
 
 
 def test_a_silent_writer_is_replaced_and_then_waits_like_any_other(claim):

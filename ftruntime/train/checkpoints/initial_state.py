@@ -5,7 +5,8 @@ folder of checkpoints. The others load it unless they already hold the same stat
 name, id, token, shape, origin and phase.
 
 Replicas that start together take turns, so that one writes for all. The first creates ``writer-0`` beside
-the claim. If no claim follows in time, or its write fails, another creates ``writer-1``.
+the claim, and keeps changing ``heartbeat-0`` while it writes. If no claim follows in time, its write fails or
+its heartbeat stops, another creates ``writer-1``.
 
 Each start also creates a marker file ``starts/KEY/N/REPLICA-LIFE``. A job never uses a life number twice, so
 a process that finds its own marker belongs to a new job, and continues with N + 1. Safety does not depend on
@@ -16,8 +17,9 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +36,7 @@ from ftruntime.formats import refusal_of_json
 from ftruntime.observe import inform, say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.threads import RankThread
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.replica_collectives import at_first_rank
 from ftruntime.train.state.trainee import TorchTrainee
@@ -45,7 +48,10 @@ from .restore import Loaded, load_tensors
 FORMAT: Final = 1
 FAILED: Final = b"failed"
 POLL_S: Final = 0.2
+RETRY_S: Final = 2.0  # after an error of the storage
 ROUND_S: Final = 20.0  # for which the other ranks wait in one collective
+SILENT_SHARE: Final = 0.1  # of a writer's time; it grows with the state, whose write slows the heartbeat
+HEARTBEATS: Final = 3  # in that time
 REPLICA_BPS: Final = 10e9  # at which a large replica is expected to write
 
 
@@ -67,12 +73,24 @@ class WriterTurns:
         self._name = b"%d" % replica
         self._patience_s = patience_s
         self._turn = 0
-        self._since = time.monotonic()
+        self._since = self._looked_s = time.monotonic()
+        self._heartbeat = b""
+        self._waited_s: float | None = None  # when it has last seen that another replica is the writer
 
     def wait(self, seconds: float) -> str | None:
         """Return the claim's content, or "" if this replica is to write, or None if neither is the case
         within ``seconds``. Raises OSError."""
         until = time.monotonic() + seconds
+        try:
+            return self._wait(until)
+        except OSError:
+            # Without the writer's state, an unseeded replica would make the writer restart.
+            if self._waited_s is None or time.monotonic() > self._waited_s + self._patience_s:
+                raise
+            time.sleep(min(seconds, RETRY_S))
+            return None
+
+    def _wait(self, until: float) -> str | None:
         while not (content := self._claim.read_text() if self._claim.exists() else ""):
             if not self._file().exists():
                 create_once(self._file(), self._name)
@@ -80,14 +98,42 @@ class WriterTurns:
             writer = self._file().read_bytes()
             if writer == self._name and not self._file(1).exists():  # perhaps of an earlier life
                 return ""
+            self._waited_s = now
             is_late = now > self._since + self._patience_s * 2**self._turn
-            if is_late or writer == FAILED or self._file(1).exists():
-                self._turn, self._since = self._turn + 1, now
+            if is_late or writer == FAILED or self._file(1).exists() or self._is_silent(now):
+                self._turn, self._since, self._looked_s, self._heartbeat = self._turn + 1, now, now, b""
             elif now > until:
                 return None
             else:
                 time.sleep(POLL_S)
         return content
+
+    def _is_silent(self, now: float) -> bool:
+        """Return whether the writer has died, or has lost the storage so that it cannot even give up."""
+        if now < self._looked_s + SILENT_SHARE * self._patience_s * 2**self._turn:
+            return False
+        file, before = self._heartbeat_file(), self._heartbeat
+        self._looked_s, self._heartbeat = now, file.read_bytes() if file.exists() else b""
+        return self._heartbeat == before
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[None]:
+        """Show the other replicas that this one is at work."""
+        is_over = threading.Event()
+
+        def beat() -> None:
+            while not is_over.wait(SILENT_SHARE * self._patience_s / HEARTBEATS):
+                with contextlib.suppress(OSError):
+                    self._heartbeat_file().write_bytes(b"%d" % time.time_ns())
+
+        RankThread(target=beat, name="ft-initial", daemon=True).start()
+        try:
+            yield
+        finally:
+            is_over.set()
+
+    def _heartbeat_file(self) -> Path:
+        return self._claim.with_name(f"heartbeat-{self._turn}")
 
     def give_up(self) -> None:
         """Let the next replica try at once."""
@@ -134,8 +180,9 @@ def adopt_initial_state(
         if not content:
             new = me.position == 0 and not shelf.folder.exists()
             try:
-                if not link_unchanged(trainee, me, loaded, shelf.folder / INITIAL):
-                    shelf.write_initial()
+                with contextlib.nullcontext() if me.position else turns.writing():
+                    if not link_unchanged(trainee, me, loaded, shelf.folder / INITIAL):
+                        shelf.write_initial()
             except OSError:
                 if me.position == 0:
                     turns.give_up()
