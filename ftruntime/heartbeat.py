@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 VARIABLE: Final = "FTHSDP_HEARTBEAT"
 ON_HOST: Final = 1 << 31  # is set in a site, unless its line waits for a device or for other ranks
-_BEAT: Final = struct.Struct("qqqdq")  # its number, then the fields of ``Vitals`` except position and site
+_BEAT: Final = struct.Struct("qqqdq")  # its number, then four fields of ``Vitals``
 _SITE: Final = struct.Struct("I")
 _SITE_OFFSET: Final = _BEAT.size + 4  # after a beat, one byte holds the launcher's order, and one a prompt
 _SLOT_BYTES: Final = _SITE_OFFSET + _SITE.size
@@ -46,6 +46,7 @@ class Vitals(NamedTuple):
     position:  of the first rank that is in ``condition``
     is_cut_off:  some rank keeps failing the trials of the all-reduce
     site:      a checksum of the stack at which a busy rank stands, preferably one with ``ON_HOST``
+    unchanged_s:  for how long ``condition`` and ``advances`` had lasted when the node joined its launcher
     """
 
     condition: Condition = Condition.UNWATCHED
@@ -54,6 +55,7 @@ class Vitals(NamedTuple):
     position: int = 0
     is_cut_off: bool = False
     site: int = 0
+    unchanged_s: float = 0.0
 
 
 def combined(parts: Sequence[Vitals]) -> Vitals:

@@ -409,6 +409,7 @@ class LaunchedJob:
                 self._earlier,
                 self._grace_s,
                 self._term.identity if self._term else None,
+                lambda replica: self._launcher.has_returned(replica),
             )
         except OSError as error:
             raise listen_error(at, error) from None

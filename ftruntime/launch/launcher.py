@@ -38,6 +38,7 @@ from ftruntime.wire import Loop, PeerIdentity, Timer
 from ._history import HistoryKeeper
 from ._monitoring import Monitoring, Snapshot
 from ._stall_note import StallNote
+from ._store_outages import StoreOutages
 from .inquest import Inquest
 from .lost_time import LostTime
 from .orders.earlier_stop import EarlierStop
@@ -176,7 +177,8 @@ class Launcher:
         self.min_replicas = len(replicas)  # while so many have hosts, it is no problem that others lack them
         self._leased: set[MemberId] = set()
         self.earlier_stop: EarlierStop = EarlierStop(loop, self._ask, lambda: self._client.reason)
-        callbacks = StoreCallbacks(self.earlier_stop.answered, self._watched, self._found_leaders)
+        self._store_outages = StoreOutages(loop, self._ask, self.lost_time)
+        callbacks = StoreCallbacks(self._answered, self._watched, self._found_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
         self._store_has_reports = False
         self._spares: tuple[list[str], dict[str, str]] | None = None
@@ -236,6 +238,16 @@ class Launcher:
         """Return whether the replica is a contributor of the open round, and so holds the newest state."""
         member = MemberId(number, self.incarnation(number))
         return self.head is not None and member in self.head.plan.contributors
+
+    def has_returned(self, number: Replica) -> bool:
+        """Return whether a life whose hosts were given up is back at the store, with the only copy of the
+        newest step. After an outage it can commit before its nodes hear that it has ended."""
+        head, replica = self.head, self._replicas.get(number)
+        if head is None or replica is None or replica.status.registered or head.stored(head.end.lineage):
+            return False
+        holders = {*head.end.contributors, *head.plan.contributors}
+        is_sole = bool(head.end.contributors) and all(member.replica == number for member in holders)
+        return is_sole and all(member in self._leased and head.current(member) for member in holders)
 
     @property
     def step(self) -> Step:
@@ -367,6 +379,7 @@ class Launcher:
         replica.waiting = ""
         missing = tuple(position for position in range(self._ranks) if position not in processes)
         self.supervisor.started(number, self._loop.now(), missing)
+        self.supervisor.stalls.adopted(number)
         for position, process in processes.items():
             self._watch(replica, position, process)
         self._state_changed(replica)
@@ -720,8 +733,13 @@ class Launcher:
         self._calls += 1
         self._client.ask(self._calls, request)
 
+    def _answered(self, call: int, answer: s.Answer) -> None:
+        self._store_outages.heard()
+        self.earlier_stop.answered(call, answer)
+
     def _watched(self, change: s.Change) -> None:
         if isinstance(change, s.HeadChanged):
+            self._store_outages.heard()
             before = self.head
             self.head = change.head
             self.history.see(change.head)
@@ -786,6 +804,8 @@ class Launcher:
                 continue
             vitals = self._vitals(number)
             self._publish_prompt(replica, vitals)
+            if vitals.condition is Condition.UNREACHABLE and self.contributes(number):
+                self.lost_time.lacked_store(self._loop.now() - POLL_S, self._loop.now())
             if self.supervisor.needs_lease(number, vitals):
                 self._ask(s.Renew(MemberId(number, self.incarnation(number)), Timeouts().lease))
             if (stuck := self.supervisor.poll(number, vitals, self._client.up)) is None:

@@ -14,7 +14,7 @@ import msgspec
 
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.observe import say
-from ftruntime.observe.stalls import StallClock, cause_words
+from ftruntime.observe.stalls import TOLERANCE, StallClock, cause_words
 from ftruntime.observe.status_text import duration
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
@@ -24,6 +24,7 @@ FILE: Final = "lost-time.json"
 NAMED_CAUSES: Final = 3
 EARLY_STEPS: Final = 8  # until a launch has so many, a stall can pass for the usual time of a step
 STALL_FACTOR: Final = 1.5
+RESUME_S: Final = 3.0  # a commit that comes so soon after an outage of the store has waited for it
 STORE_S: Final = 5.0  # the training that a killed launcher may leave out of the account
 
 
@@ -83,6 +84,9 @@ class LostTime:
         self._step = 0
         self._early: list[_EarlyStep] = []
         self._first_durations_s: list[float] = []
+        self._held_up_s: list[float] = []  # those of the steps that have waited for the store
+        self._is_training = False
+        self._outage_s = self._outage_until_s = 0.0  # of the store, in the open round
         self.committed_s = now
         if earlier is not None:
             self._useful_s, self._steps, self._step = earlier.useful_s, earlier.steps, earlier.step
@@ -96,6 +100,16 @@ class LostTime:
             self._lose("between launches", seconds)
             self.store(self.committed_s)
 
+    def is_overdue(self, now: float) -> bool:
+        """Return whether the open round trains, and has outlasted the usual step, if that is known."""
+        usual_s = self.stalls.expected if len(self._first_durations_s) >= EARLY_STEPS else 0.0
+        return self._is_training and now - self._opened_s > usual_s * (1 + TOLERANCE)
+
+    def lacked_store(self, since_s: float, until_s: float) -> None:
+        """Note a time in which the store did not answer, or a training replica could not reach it."""
+        self._outage_s += max(0.0, until_s - max(since_s, self._outage_until_s, self._opened_s))
+        self._outage_until_s = until_s
+
     def _lose(self, cause: str, seconds: float) -> None:
         if seconds > 0:
             self.stalls.lost[cause] = self.stalls.lost.get(cause, 0.0) + seconds
@@ -103,10 +117,11 @@ class LostTime:
     def see(self, before: Head, head: Head, now: float) -> None:
         """Account for the commit, rollback or failed round that leads from ``before`` to ``head``."""
         self._is_finished = head.finished
+        self._is_training = bool(head.plan.contributors)
         if head.job != before.job and not head.end.step and head.rollback is None:
             self._roll_back(before.end.step)  # a job that was sent back to its start may begin anew
             self._step, self._early = 0, []  # the script's next phase counts from 0 again
-            self._first_durations_s = []
+            self._first_durations_s, self._held_up_s = [], []
             self.store(now)
         # A go-back while no launcher runs, or a resize from a checkpoint, shows only as a lower step.
         self._roll_back(min(before.end.step, head.end.step))
@@ -116,32 +131,39 @@ class LostTime:
                     self.stalls.fault(self.committed_s)  # a hang shows only now, but has held up this round
                 self.stalls.close(now, before.round)
                 is_repeated = head.closes == 1 and head.plan.contributors == before.plan.contributors != ()
-                self._first_try_s = now - max(self._opened_s, self.committed_s) if is_repeated else 0.0
-                self._opened_s = now
+                self._first_try_s = now - self._opened_s - self._outage_s if is_repeated else 0.0
+                self._opened_s, self._outage_s = now, 0.0
             return
         lost_before_s = sum(self.stalls.lost.values())
+        outage_s = self._outage_s if now < self._outage_until_s + RESUME_S else 0.0
+        if outage_s:
+            self.stalls.held_up(outage_s)
         self.stalls.commit(now, head.end.contributors)
         if not self._has_committed:
-            self._lose("start", self._opened_s - self.committed_s)
+            self._lose("start", self._opened_s - self.committed_s + outage_s)
         trained_s = now - self.committed_s - (sum(self.stalls.lost.values()) - lost_before_s)
         share = len(head.end.contributors) / len(head.incarnations)
         self._lose("missing replicas", trained_s * (1 - share))
         self._useful_s += trained_s * share
         self._steps += head.end.step - before.end.step
         self._step = head.end.step
-        if len(self._first_durations_s) < EARLY_STEPS:
+        if max(len(self._first_durations_s), len(self._held_up_s)) < EARLY_STEPS:
             self._early.append(_EarlyStep(self._step, trained_s, trained_s, share, not self._has_committed))
-            self._first_durations_s.append(max(trained_s, self._first_try_s))
+            if outage_s:  # it may have begun while the ranks computed, so ``trained_s`` may be too short
+                self._held_up_s.append(trained_s)
+            else:
+                self._first_durations_s.append(max(trained_s, self._first_try_s))
             self._correct_early_steps()
         self._has_committed = True
-        self._first_try_s = 0.0
-        self.committed_s = now
+        self._first_try_s = self._outage_s = 0.0
+        self.committed_s = self._opened_s = now
         if now >= self._stored_s + STORE_S:
             self.store(now)
 
     def _correct_early_steps(self) -> None:
         """Take out of the first steps what later ones show to have been a compilation or a stall."""
-        usual_s = median_low(self._first_durations_s)
+        durations_s = self._first_durations_s
+        usual_s = median_low(durations_s if len(durations_s) > 2 else [*durations_s, *self._held_up_s])
         for step in self._early:
             seconds = usual_s if step.measured_s > STALL_FACTOR * usual_s else step.measured_s
             excess_s, step.seconds = (step.seconds - seconds) * step.share, seconds

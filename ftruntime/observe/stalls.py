@@ -108,6 +108,7 @@ class StallClock:
         self._before: frozenset[MemberId] = frozenset()
         self._known: frozenset[MemberId] = frozenset()
         self._unnoticed = False
+        self._outage_s = 0.0
 
     def fault(self, now: float) -> None:
         """Note that a peer, a lease or this rank's own device was lost."""
@@ -121,6 +122,10 @@ class StallClock:
         """Note that a gradient of ``round`` is ready."""
         if self._marks:
             self._mark((now, "work", round))
+
+    def held_up(self, seconds: float) -> None:
+        """Note that the coming commit has waited for an outage of ``seconds``, in which no round failed."""
+        self._quiet, self._outage_s = False, seconds
 
     def _mark(self, mark: Mark) -> None:
         self._quiet = False
@@ -138,7 +143,8 @@ class StallClock:
                 self._quiet_steps.append(seconds)
             # Until a step is undisturbed, the round that has committed stands for one.
             failed = (time for time, what, closed in self._marks if what == "close" and closed != round)
-            self.expected = median(self._quiet_steps or [now - max(failed, default=self._begin)])
+            last_round_s = min(now - max(failed, default=self._begin), max(0.0, seconds - self._outage_s))
+            self.expected = median(self._quiet_steps or [last_round_s])
             joining = bool(self._known) and not who <= self._known
             parts = lost_time(self._begin, now, self.expected, self._marks, joining, self._unnoticed)
             for phase, lost in parts:
@@ -146,4 +152,5 @@ class StallClock:
         self._unnoticed = still_unnoticed(self._marks)
         self._begin, self._marks, self._quiet, self._before = now, [], True, who
         self._known |= who
+        self._outage_s = 0.0
         return seconds

@@ -96,6 +96,13 @@ def test_a_replica_is_not_stuck_while_it_advances_or_the_store_is_away():
     assert OnlyReplica().ended_after_s(has_store=False) is None
 
 
+@pytest.mark.parametrize("blind", [{"condition": Condition.UNREACHABLE}, {"has_store": False}], ids=str)
+def test_a_stall_neither_ends_nor_grows_while_the_launcher_cannot_judge_it(blind):
+    replica = OnlyReplica()
+    assert replica.ended_after_s(seconds=40) is None and replica.ended_after_s(seconds=100, **blind) is None
+    assert replica.ended_after_s() == 20
+
+
 def test_an_early_restart_is_free_and_the_next_attempt_gets_the_full_limit_and_counts():
     replica = OnlyReplica(max_restarts=0, tries=1)
     assert replica.ended_after_s() == 60 and replica.restarts()

@@ -124,6 +124,7 @@ class Node:
         self._steps: Callable[[], StepCount] = StepCount  # returns those of the present assignment
         self._ranks: LocalRanks | None = None
         self._vitals = Vitals()
+        self._unchanged_s = self._unchanged_at_join_s = 0.0  # of the vitals
         self._stops = 0  # that the ranks were told of
         self._interrupted: Assignment | None = None  # the newest one whose ranks have got a signal
         self._has_succeeded = False  # a script without a Trainer has, here; what it has started may run on
@@ -200,6 +201,7 @@ class Node:
         connection.on_lost = self._disconnected
         connection.lose_after(SILENT_S)
         self._connection = connection
+        self._unchanged_at_join_s = self._unchanged_s
         self._address = self._address or connection.sock.getsockname()[0]
         if self._shares_caches and self._caches is None:
             self._caches = CompileCaches(self._loop, self._address, self._key, self._who, cache_folders())
@@ -280,7 +282,10 @@ class Node:
 
     def _heartbeat(self) -> None:
         if self._alive and self._ranks is not None and self._assignment is not None:
-            self._vitals = self._ranks.vitals(self._assignment.replica)
+            before, self._vitals = self._vitals, self._ranks.vitals(self._assignment.replica)
+            self._unchanged_s += HEARTBEAT_S
+            if (before.condition, before.advances) != (self._vitals.condition, self._vitals.advances):
+                self._unchanged_s = self._unchanged_at_join_s = 0.0
         self._report()
         self._loop.after(HEARTBEAT_S, self._heartbeat)
 
@@ -315,7 +320,8 @@ class Node:
             steps=self._steps(),
             node_rank=self._line.node_rank if self._line else None,
             shared=self._line.shared if self._line else "",
-            vitals=cast(Vitals, self._vitals[:-1]),
+            vitals=cast(Vitals, self._vitals[:-2]),
+            unchanged_s=self._unchanged_at_join_s,
             site=self._vitals.site,
             own_folder=self._own_folder or "",
             config=read_config(self._own_folder) if self._own_folder and self._has_started_leader() else b"",

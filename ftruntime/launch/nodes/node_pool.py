@@ -17,6 +17,7 @@
     a replica that trains gets SIGTERM    a silent node counts as gone without a spare too
     a spare is idle while replicas train  it is told from which host to copy compile caches
     a node runs a life that is unknown    a restarted launcher adopts the newest life; others are killed
+    a life that was given up trains on    it gets SIGTERM, and saves what only it holds
     nodes with ranks keep reconnecting    no silent one counts as gone yet, since thousands take a while
 
 Giving up a rank that still lives is safe, because the next life of its replica fences it (design 3.2).
@@ -126,6 +127,7 @@ class _Part:
     signal: int = 0
     stops: int = 0
     vitals: Vitals = field(default_factory=Vitals)
+    unchanged_s: float = 0.0
     seat: Host | None = None
     noticed: bool = False
     hung_up: bool = False
@@ -174,6 +176,7 @@ class NodePool:
     grace_s:     returns for how long a silent node of a replica is awaited at least. It is also given the
                  replicas that have silent nodes, and whether this replica has one that still reports
     identity:    what the launcher tells nodes of itself, if it has a term
+    has_returned:  returns whether a life that was given up has the only copy of steps that it trained since
     """
 
     def __init__(
@@ -188,12 +191,14 @@ class NodePool:
         earlier: Callable[[], Earlier | None] = lambda: None,
         grace_s: Callable[[Replica, Collection[Replica], bool], float] = lambda *facts: 0.0,
         identity: PeerIdentity | None = None,
+        has_returned: Callable[[Replica], bool] = lambda replica: False,
     ) -> None:
         self._grace_s = grace_s
         self._earlier = earlier
         self._failed_at = failed_at
         self.commits: Callable[[Replica], bool] = lambda replica: False  # whether it has done so lately
         self.contributes: Callable[[Replica], bool] = lambda replica: False  # to the open round
+        self._has_returned = has_returned
         self.on_config: Callable[[], object] = lambda: None  # a node has sent the job's configuration
         self.lacks_journals = False  # some node keeps them in a folder of its own
         self._loop = loop
@@ -314,7 +319,8 @@ class NodePool:
             return (
                 heard._replace(site=0) if heard.condition is Condition.BUSY else Vitals(Condition.UNREACHABLE)
             )
-        return combined([part.vitals for part in parts])
+        unchanged_s = min((part.unchanged_s for part in parts), default=0.0)
+        return combined([part.vitals for part in parts])._replace(unchanged_s=unchanged_s)
 
     def order_stop(self, replica: Replica) -> None:
         for part in self._parts.get(replica, ()):
@@ -551,6 +557,8 @@ class NodePool:
             order = NodeOrder(
                 self._job, self._store_port, part.assignment, part.action, part.signal, part.stops
             )
+        elif node.report.pids and (work := node.report.assignment) and self._has_returned(work.replica):
+            order = NodeOrder(self._job, self._store_port, work, "notice")
         if order != node.sent:
             node.sent = order
             node.connection.send(Frame(order))
@@ -941,3 +949,5 @@ def _alive(part: _Part) -> bool:
 def _advance(part: _Part, report: NodeReport | Advance) -> None:
     part.steps = report.steps
     part.vitals = report.vitals._replace(site=report.site) if report.site else report.vitals
+    if isinstance(report, NodeReport):
+        part.unchanged_s = report.unchanged_s

@@ -355,7 +355,10 @@ class Supervisor:
             reason = "it shows no sign of life, and the others have finished the job"
             code = FailureCause.LOST_HOST if is_cut_off else FailureCause.START_TIMEOUT
             return Stuck(reason, can_save=False, code=code)
-        timed = vitals if has_store and self._is_timed(life, vitals) else Vitals()
+        self.stalls.identified(MemberId(number, life.incarnation))
+        timed = vitals if self._is_timed(life, vitals) else Vitals()
+        if not has_store:
+            timed = Vitals(Condition.UNREACHABLE)
         return self.stalls.poll(number, timed, lambda: self._is_expendable(number))
 
     def needs_lease(self, number: Replica, vitals: Vitals) -> bool:
