@@ -13,17 +13,22 @@ from faultinject import kind_of
 from faultinject.onsets import LONGEST_OUTAGE_S, PHASES, draw_duration, spread
 from faultinject.points import POINTS
 from faultinject.vocabulary import JOB_KINDS, KINDS
+from faultinject.vocabulary.network import LinkFlap
 from faultinject.vocabulary.store import StoreEmpty
 from faultinject.vocabulary.transfer import LoaderStuck
 
-from .costs import catch_up_s, restart_s
+from ._coincidences import draw_coincidence
+from .costs import SILENT_STALL_S, catch_up_s, restart_s
 from .history import Change, Habit, History, Injection, Launch, Script, WaitTrait, Way
 
 TRAINER_EVERY: Final = 4  # of a campaign's histories; they cost about as much as the others together
+SURVIVORS_EVERY: Final = 5  # of a campaign's histories, from its first on, several replicas survive a fault
+COINCIDENCE_SHARE: Final = 0.1  # of the others
 LONGEST_SAVE_S: Final = 200.0
 LONGEST_START_S: Final = 300.0
 LONGEST_REQUEST_S: Final = 25.0  # a tiny state is one request to an object store, which has a deadline
 CALM_STEPS: Final = 10
+MOST_ABSENT_STEPS: Final = 60
 # The ranges of a step's seconds, with their weights. Virtual time costs CPU time, for the heartbeats in it.
 STEPS_S: Final = {(0.02, 0.3): 20, (0.3, 5.0): 57, (5.0, 12.0): 16, (12.0, 61.0): 4, (61.0, 200.0): 3}
 
@@ -75,7 +80,12 @@ def numbered(seed: int, number: int, script: Script | None = None) -> History:
     """Return history ``number`` of a campaign, which depends on nothing else."""
     script = script or ("trainer" if number % TRAINER_EVERY == TRAINER_EVERY - 1 else "driver")
     r = Random(f"{seed}/{number}")
+    if number % SURVIVORS_EVERY == 0:
+        return _with_several_survivors(r, script, is_first=not number)
     history = draw_history(r, script)
+    if Random(f"{seed}/{number}/coincidence").random() < COINCIDENCE_SHARE:
+        history = draw_coincidence(r, history)
+        return replace(history, samples=ample_samples(history))
     if (
         script == "trainer"
         and r.random() < 0.12
@@ -85,11 +95,11 @@ def numbered(seed: int, number: int, script: Script | None = None) -> History:
     return history
 
 
-def draw_history(r: Random, script: Script) -> History:
-    """Draw a job, its launches and their faults."""
+def draw_history(r: Random, script: Script, launches: tuple[Launch, ...] = ()) -> History:
+    """Draw a job, its ``launches`` unless they are given, and their faults."""
     step_s = spread(r, *r.choices(list(STEPS_S), list(STEPS_S.values()))[0])
     save_steps = spread(r, *r.choice(((0.01, 1), (0.01, 1), (1, 10), (1, 10), (0.01, 1000))))
-    launches = _launches(r, script, is_long=1 < save_steps < 10 and step_s < 5)
+    launches = launches or _launches(r, script, is_long=1 < save_steps < 10 and step_s < 5)
     settings = _settings(r, launches, step_s)
     history = History(
         script,
@@ -112,9 +122,9 @@ def draw_history(r: Random, script: Script) -> History:
     if last.way != "alone" and r.random() < (0.5 if history.has_ftar or last.hosts > 1 else 0.25):
         step = firsts[-2] + r.randint(2, 5)
         followers = [one for one in last.faults if one.follows][: r.randrange(2)]
-        last = replace(
-            last, until=max(last.until, step + 1), faults=(_everyday_fault(r, last, step), *followers)
-        )
+        fault = _everyday_fault(r, last, step)
+        absent_steps = _absent_steps(fault, step_s) * (last.replicas > 1)
+        last = replace(last, until=max(last.until, step + 1 + absent_steps), faults=(fault, *followers))
     # A launch whose faults are not meant for its end goes on, if that is cheap until a recovery is overdue.
     if not any(injection.fault.step == last.until for injection in last.faults):
         recovery_s = len(last.faults) * (3 + restart_s(history) + catch_up_s(history)) * (last.replicas > 1)
@@ -131,6 +141,36 @@ def draw_history(r: Random, script: Script) -> History:
     if r.random() < (0.5 if step_s > 12 else 0.1):
         history = replace(history, settings=history.settings | {"timeouts": _raised_timeouts(r)})
     return _with_waits(r, history)
+
+
+def _with_several_survivors(r: Random, script: Script, is_first: bool) -> History:
+    """Draw a job in which one of three replicas fails and returns. Only then is a ring rebuilt, and a state
+    fetched from several sources. In a campaign's first, the fault is a kill, from which each job recovers."""
+    ranks = r.choice((1, 1, 1, 2))
+    launch = Launch(r.randint(4, 9), "launcher", 3, ranks)
+    if r.random() < 0.7:
+        launch = replace(launch, way="nodes", hosts=r.randint(1, ranks), spares=r.randrange(2))
+    while True:
+        history = draw_history(r, script, (launch,))
+        is_quick = restart_s(history) + catch_up_s(history) < (30 if is_first else 120)
+        if is_quick and history.step_s >= 0.3 and history.settings.get("min_replicas", 1) < 3:
+            break
+    (launch,) = history.launches
+    step = r.randint(2, 5)
+    fault = _everyday_fault(r, launch, step, "crash" if is_first or r.randrange(2) else "")
+    followers = [one for one in launch.faults if one.follows and not is_first][: r.randrange(2)]
+    return_steps = math.ceil((3 + restart_s(history) + catch_up_s(history)) / history.step_s)
+    until = step + _absent_steps(fault, history.step_s) + min(return_steps, 20) + CALM_STEPS
+    history = replace(history, launches=(replace(launch, until=until, faults=(fault, *followers)),))
+    return replace(history, samples=ample_samples(history))
+
+
+def _absent_steps(injection: Injection, step_s: float) -> int:
+    """Return the steps that the survivors train until a link is back, or 0 if that would be costly."""
+    if not isinstance(fault := injection.fault, LinkFlap) or fault.host is None:
+        return 0
+    steps = math.ceil(max(0.0, fault.duration - SILENT_STALL_S) / step_s)
+    return steps if steps <= MOST_ABSENT_STEPS else 0
 
 
 def _raised_timeouts(r: Random) -> dict[str, float]:
@@ -321,7 +361,7 @@ def _faults(r: Random, history: History, launch: Launch, first_step: int) -> tup
     return tuple(faults)
 
 
-def _everyday_fault(r: Random, launch: Launch, step: int) -> Injection:
+def _everyday_fault(r: Random, launch: Launch, step: int, only_kind: str = "") -> Injection:
     """Draw what clusters meet most, in a job that is whole. Among other faults its bounds would be loose."""
     replica = r.randrange(launch.replicas)
     rank, outage = {"rank": (replica, r.randrange(launch.ranks))}, {"duration": spread(r, 55, 100)}
@@ -331,9 +371,11 @@ def _everyday_fault(r: Random, launch: Launch, step: int) -> Injection:
         ("pause", {**rank, "duration": LONGEST_OUTAGE_S}),
     ]
     if launch.way == "nodes":
-        choices += [("crash", {"host": (replica, 0)}), ("link_flap", {"host": (replica, 0), **outage})]
+        host = {"host": (replica, 0)}
+        choices += [("crash", host), ("link_flap", {**host, **outage})]
+        choices += [("link_flap", {**host, "duration": spread(r, 7, 55)})]
         choices += [("link_flap", {"building": 0, **outage})] * launch.hosts
-    kind, fields = r.choice(choices)
+    kind, fields = r.choice([choice for choice in choices if only_kind in ("", choice[0])])
     make: Callable[..., Any] = KINDS[kind]
     point = r.choice(("compute.launch", "compute.bucket", "round.reduced", "apply.done"))
     return Injection(make(point=point, step=step, **fields))

@@ -60,6 +60,27 @@ def test_drawn_histories_are_valid_and_span_all_kinds_and_durations():
     assert {habit for history in histories for habit in history.habits} == set(get_args(Habit))
 
 
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_the_first_history_of_a_campaign_fetches_a_state_from_two_survivors(simulator, seed):
+    history = numbered(seed, 0)
+    (launch,) = history.launches
+    target = launch.faults[0].fault.target().replica
+    # A fault begins only if its rank reaches the point, and a delay of no time changes nothing.
+    sends = (
+        fault("message_delay", point="donor.send", rank=[replica, 0], seconds=1e-6, duration=1e-6)
+        for replica in {0, 1, 2} - {target}
+    )
+    watched = replace(launch, faults=launch.faults + job(*sends, replicas=3).launches[0].faults)
+    outcome = check(simulator, replace(history, launches=(watched,)))
+    assert times_of(outcome, "3 of 3 replicas hold")[-1] > times_of(outcome, "2 of 3 replicas hold")[0]
+
+
+def test_a_fifth_of_the_histories_leaves_several_survivors():
+    for number in range(0, 100, 5):
+        (launch,) = numbered(0, number).launches
+        assert launch.replicas == 3 and launch.faults
+
+
 def test_a_history_goes_on_for_ten_steps_after_a_fault_at_its_end(simulator):
     late = fault("crash", rank=[0, 0], point="apply.done", step=3)
     assert times_of(check(simulator, job(late, until=4, step_s=0.1, calm_steps=10)), "reaches step 14")

@@ -1,0 +1,78 @@
+"""Draws faults that meet at a moment which independent draws reach in under one history of a thousand."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from faultinject.onsets import spread
+from faultinject.vocabulary import JOB_KINDS, KINDS
+
+from .history import History, Injection, Launch
+
+
+def draw_coincidence(r: Random, history: History) -> History:
+    """Return the job of ``history`` with a single launch, and other faults."""
+    last = history.launches[-1]
+    launch = Launch(r.randint(14, 20), "nodes", last.replicas, last.ranks, last.hosts, spares=r.randrange(2))
+    settings = {name: value for name, value in history.settings.items() if name != "min_replicas"}
+    history = replace(history, launches=(launch,), settings=settings, step_s=spread(r, 0.1, 3))
+    history = replace(history, save_s=min(history.save_s, 5.0), start_s=0.0, compile_s=0.0)
+    history = replace(history, fetch_s=0.0, replay_s=0.0)
+    can_share_state = history.script == "trainer" and launch.replicas > 1
+    return r.choice((*_ANY_JOB, *[_writer_loses_the_storage] * (4 * can_share_state)))(r, history)
+
+
+def _fault(kind: str, follows: bool = False, **fields: Any) -> Injection:
+    make: Callable[..., Any] = (KINDS | JOB_KINDS)[kind]
+    return Injection(make(**fields), follows)
+
+
+def _with(history: History, *faults: Injection, **changes: Any) -> History:
+    return replace(history, launches=(replace(history.launches[0], faults=faults, **changes),))
+
+
+def _hang_is_interrupted(r: Random, history: History) -> History:
+    """The launcher loses sight of a hang, during the training or after the others have finished it."""
+    replica = r.randrange(history.launches[0].replicas)
+    hang = _fault("hang", point="compute.launch", step=r.randint(3, 5), rank=(replica, 0))
+    brief = {"duration": spread(r, 2, 7)}
+    choices: list[tuple[str, dict[str, Any]]] = [
+        ("launcher_killed", {}),
+        ("launcher_killed", {}),
+        ("store_restart", brief),
+        ("pause", {"host": (replica, 0), **brief}),
+    ]
+    kind, fields = r.choice(choices)
+    return _with(history, hang, _fault(kind, True, at=round(r.uniform(20, 60), 1), **fields))
+
+
+def _store_keeps_failing(r: Random, history: History) -> History:
+    """Outages delay about half of a launch's steps, so that no median shows the usual time of a step."""
+    outages = r.randint(2, 5)
+    steps = sorted(r.sample(range(2 * outages), outages))
+    faults = (
+        _fault("store_away", point="leader.voted", step=step, duration=spread(r, 2, 15)) for step in steps
+    )
+    return _with(history, *faults, until=2 * outages)
+
+
+def _goes_back_during_a_save(r: Random, history: History) -> History:
+    order = _fault("order", point="compute.launch", step=r.randint(3, 6), replica=0, order="go_back")
+    settings = history.settings | {"checkpoint_every": 2}
+    slow = replace(history, save_s=spread(r, 30, 100), settings=settings, has_bucket=False)
+    return _with(slow, order)
+
+
+def _writer_loses_the_storage(r: Random, history: History) -> History:
+    """The replica that writes the initial state for all cannot even say that it has failed."""
+    save_s = spread(r, 3, 6)
+    replica = r.randrange(history.launches[0].replicas)
+    onset = {"at": round(r.uniform(2.5, 2 + save_s), 2), "replica": replica}
+    return _with(replace(history, save_s=save_s), _fault("checkpoint_unreadable", **onset, duration=save_s))
+
+
+_ANY_JOB: Final = (_hang_is_interrupted, _hang_is_interrupted, _store_keeps_failing, _goes_back_during_a_save)
