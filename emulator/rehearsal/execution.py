@@ -184,7 +184,7 @@ class RehearsedExecution(Execution):
     def _rehearsed_sums(cls, asked: str) -> str:
         """Return the name of the all-reduce back end to use in place of ``asked``. Network faults can be
         injected only into the back ends ``ftar`` and ``ring``."""
-        if asked == "ftar" and not backends.missing_modules(asked):
+        if asked == "ftar" and not (backends.missing_modules(asked) or backends.ucx_conflict()):
             return asked
         if cls._network_fails():
             return "ring"

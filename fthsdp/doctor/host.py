@@ -16,6 +16,7 @@ import torch
 
 from ftruntime.ftar import backends
 from ftruntime.ftar.transport import libfabric, ucx
+from ftruntime.ftar.transport._other_ucx import other_ucx
 from ftruntime.ftar.transport.nixl_wire import ucx_library
 from ftruntime.ftar.waiting import first_line
 from ftruntime.wire.nccl_settings import nccl_settings
@@ -114,6 +115,9 @@ def transport(device: str) -> Finding:
         )
     if libfabric.is_chosen():
         return Finding("transport", "warning", f"{libfabric.UNEXAMINED}; judge it by the ring's speed", {})
+    if conflict := backends.ucx_conflict():
+        text = f"a job on GPUs sums by nccl, because {conflict}"
+        return Finding("transport", "warning", text, {"has_ftar": False})
     found = ucx.transports(ucx_library())
     ports = {
         f"{port.parents[1].name}:{port.name}": [
@@ -127,7 +131,10 @@ def transport(device: str) -> Finding:
         return Finding("transport", "warning", f"a job all-reduces with NCCL, because {reason}", facts)
     if device != "cpu" and (warning := ucx.warning(found, ucx_library())):
         return Finding("transport", "warning", f"{ucx.describe(found)}; {warning}", facts)
-    return Finding("transport", "ok", ucx.describe(found), facts)
+    other = other_ucx()
+    is_apart = other is not None and ucx_library().is_absolute() and other.parent != ucx_library().parent
+    beside = f"; nixl's UCX is kept apart from {other}" if is_apart else ""
+    return Finding("transport", "ok", ucx.describe(found) + beside, facts)
 
 
 def _read(file: Path) -> str:

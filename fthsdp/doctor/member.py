@@ -68,7 +68,10 @@ class Member:
         site = ring.Site(request, self._device, self._address, self._swap)
         self._together("link for the state", partial(state_paths.link, site))
         self._together("storage", partial(state_paths.storage, site))
-        has_ftar = all(finding.status in ("ok", "warning") for finding in (*own, *theirs))
+        has_ftar = all(
+            finding.status in ("ok", "warning") and finding.facts.get("has_ftar", True)
+            for finding in (*own, *theirs)
+        )
         if has_ftar:
             self._check_ftar(site)
         library = "gloo" if self._device == "cpu" else "NCCL"
@@ -123,7 +126,7 @@ class Member:
         self._meeting = resolve(request.host, request.port)
         self._address = local_address(request.interface, self._meeting)
         confine_libraries(self._address)
-        if not backends.missing_modules("ftar"):
+        if not (backends.missing_modules("ftar") or backends.ucx_conflict()):
             ucx.configure(self._address, backends.platform.gpu(self._device))
         return Finding("", "ok", self._address)
 

@@ -24,6 +24,7 @@ from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
 from .device.cuda_driver import Flush, gpu_uuid, remote_write_flush, require_supported
 from .device.flags import BLOCKS
 from .transport import libfabric, ucx
+from .transport._other_ucx import other_ucx
 from .transport.wire import Wire, WireError
 from .waiting import first_line
 
@@ -145,6 +146,19 @@ def missing_modules(name: str) -> list[str]:
     return [module for module in NEEDS.get(name, ()) if importlib.util.find_spec(module) is None]
 
 
+def ucx_conflict() -> str:
+    """Return why FTAR cannot run beside the UCX that the process already has, or "" if it can."""
+    if other_ucx() is None or libfabric.is_chosen():
+        return ""
+    from .transport.nixl_wire import ucx_library
+
+    try:
+        ucx_library()
+    except WireError as error:
+        return str(error)
+    return ""
+
+
 def _factory(name: str) -> AllReduceFactory:
     if missing := missing_modules(name):
         raise ConfigError(MISSING.format(missing[0]))
@@ -161,6 +175,8 @@ def _check_system(device: str) -> None:
     failed check nor the compile time costs the other replicas a round."""
     from .native.loop import library
 
+    if conflict := ucx_conflict():
+        raise ConfigError(conflict)
     platform.check(device)
     try:
         if os.environ.get(LOOP_VARIABLE) != "python":

@@ -1,9 +1,11 @@
 """These tests change the machine's network, so they run only in the guest of ``.ci/verbs``."""
 
+import ctypes
 import gc
 import importlib
 import multiprocessing
 import os
+from pathlib import Path
 
 import pytest
 
@@ -24,6 +26,9 @@ def switch():
     network.install()
     os.environ["FTHSDP_FTAR_LOOP"] = "native"  # or a CPU could fall back to the Python loop
     Pace.idle_s = 0.01  # all ranks poll on one emulated core
+    if other := os.environ.get("OTHER_UCX"):
+        for name in ("ucm", "ucs", "uct", "ucp"):  # each needs those before it
+            ctypes.CDLL(str(Path(other, f"lib{name}.so.0")), os.RTLD_GLOBAL)
     # All ranks are forks of this process, so that FTAR and nixl are imported once.
     importlib.import_module("ftruntime.ftar.communicator")
     importlib.import_module("ftruntime.ftar.transport.nixl_wire").ucx_library()

@@ -108,7 +108,7 @@ def _sum_on_mock_gpus() -> None:
     from ftruntime.ftar import backends
 
     machine = gpu.installed()
-    if machine is None or backends.missing_modules("ftar"):
+    if machine is None or backends.missing_modules("ftar") or backends.ucx_conflict():
         os.environ.setdefault("FTHSDP_SUMS", "nccl")
         return
     from emulator.rehearsal.mock_ftar import MockPlatform

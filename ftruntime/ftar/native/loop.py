@@ -142,6 +142,8 @@ class NativeLoop:
         if libfabric.is_chosen():
             libfabric.guard()
             handshake_ms = int(1000 * libfabric.LIMIT_S)
+        else:
+            ucx_library()
         name = agent_name(me).encode()
         handle = _call("on_nixl", bytes(c_library()), name, index, handshake_ms, error, len(error))
         if not handle:

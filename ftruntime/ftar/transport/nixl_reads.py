@@ -30,7 +30,7 @@ from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol.ids import MemberId
 from ftruntime.threads import RankThread
 
-from .nixl_wire import _nixl, _status, _text, agent_name
+from .nixl_wire import _nixl, _status, _text, agent_name, ucx_library
 
 POLL_S: Final = 1e-3
 IDLE_S: Final = 0.05  # between polls once all reads are a second old, and for nixl's progress thread
@@ -93,6 +93,7 @@ class NixlReads:
         self._agent = None
 
     def _start(self, me: MemberId) -> None:
+        ucx_library()
         self._nixl = _nixl()._bindings
         config = self._nixl.nixlAgentConfig()
         config.useProgThread = True

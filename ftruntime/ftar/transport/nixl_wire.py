@@ -37,6 +37,7 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack
 
 from . import libfabric, ucx
+from ._other_ucx import keep_apart
 from .nixl_credits import CELLS, Credits
 from .wire import Done, Failed, Gone, Heard, WireError, WireEvent, WireMessage, decode, encode
 from .wire_errors import UNREACHABLE, error_class
@@ -437,8 +438,11 @@ def c_library() -> Path:
 
 
 def ucx_library() -> Path:
-    """Return the path of the UCX that nixl uses. Raises WireError without nixl."""
-    return _shipped("libucp-*.so*", "libucp.so.0")
+    """Return the path of the UCX that nixl uses. Call this before anything loads that UCX, which it keeps
+    apart from any other in the process. Raises WireError without nixl, or if that is not possible."""
+    library = _shipped("libucp-*.so*", "libucp.so.0")
+    keep_apart(library)
+    return library
 
 
 def _shipped(pattern: str, otherwise: str) -> Path:
@@ -450,6 +454,8 @@ def _shipped(pattern: str, otherwise: str) -> Path:
 
 def _agent(me: MemberId, backend: str, threaded: bool = False) -> Any:
     nixl = _nixl()
+    if backend == "UCX":
+        ucx_library()
     ucx.limit_rails()
     config = nixl.nixl_agent_config(enable_prog_thread=threaded, backends=[backend])
     return nixl.nixl_agent(agent_name(me), config)
