@@ -41,6 +41,7 @@ REMEDIES = {
     "before the Trainer is made": "in on_train_begin",
     "in job.pause()": "in an evaluation or a save",
     "before the pause ends": "in on_evaluate or on_save",
+    "give a plain DataLoader": "let the trainer keep get_train_dataloader of transformers.Trainer",
     "give the Trainer": "give fault_tolerant",
 }
 

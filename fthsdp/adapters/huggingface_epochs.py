@@ -18,6 +18,8 @@ from accelerate.data_loader import SeedableRandomSampler
 from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset, RandomSampler
 
 from ftruntime.train import ConfigError, job_size
+from ftruntime.train.feeds._sampler_shares import confirmed
+from ftruntime.train.feeds.samplers import _shares_of
 
 _PHASES: Final = count()  # numbers the trainers of one script, each of which has a layout of its own
 
@@ -72,6 +74,8 @@ class Epochs:
     def _lay_out(self, layouts: list[dict[str, str]]) -> None:
         args = self._args
         sampler = _sampler_of(self.loader)
+        if (shares := confirmed(_shares_of(self.loader))) is not None:
+            sampler, shares.keeps_padding = shares, True  # as a stock run does
         self._layout["samples"] = len(sampler)
         for layout in layouts:  # the ledger counts places, so the gaps cannot move when the batch changes
             if all(layout.get(key) == repr(self._layout[key]) for key in ("phase", "samples")):

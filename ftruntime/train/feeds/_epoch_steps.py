@@ -42,7 +42,7 @@ def order_seed(feed: Feed, seed: int) -> int:
     for attempt in range(min(MOST_SEEDS, 1 + MOST_LISTED_SAMPLES // samples)):
         progress.report(f"looking for an order with the steps that job_size has counted: attempt {attempt}")
         derived = random_bits(seed, attempt) if attempt else seed
-        lengths.append(-(-order_of(feed._loader, derived).size // batch))
+        lengths.append(-(-order_of(feed._loader, derived, feed._shares).size // batch))
         if lengths[-1] == counted:
             return derived
     say(

@@ -5,12 +5,12 @@ from __future__ import annotations
 import copy
 import time
 from bisect import bisect_right
-from collections.abc import Sized
 from typing import Any
 
 from ftruntime.protocol.errors import ConfigError
 
 from ._progress import Progress
+from ._sampler_shares import AllShares, has_length, set_epoch
 from .content import fingerprint, seeded
 from .shards import SHARDED
 
@@ -31,13 +31,14 @@ class ReplayedOrder:
 
     def __init__(self, sampler: Any, dataset: Any, seed: int, of_batches: bool) -> None:
         self._original = sampler
-        self._kind = f"the sampler {type(sampler).__name__}"
+        own = sampler.original if isinstance(sampler, AllShares) else sampler
+        self._kind = f"the sampler {type(own).__name__}"
         self._dataset = dataset
         self.seed = seed
         self.of_batches = of_batches
         self._ends: list[int] = []  # of the epochs that were listed, as numbers of the job's sequence
         self._epochs: dict[int, list[Any]] = {}
-        if not _has_length(sampler):
+        if not has_length(own):
             raise self._refusal("has no length")
         self._rewind()
         began_s = time.monotonic()
@@ -45,7 +46,7 @@ class ReplayedOrder:
         self.epoch_s = time.monotonic() - began_s
         self._first = fingerprint(first)
         self.size = self._ends[0]
-        self.name = f"{type(sampler).__name__} {self._first}"
+        self.name = f"{type(own).__name__} {self._first}"
         self.batch_sizes = [len(batch) for batch in self._epoch(0) if batch] if of_batches else []
 
     def check_repeats(self) -> None:
@@ -73,9 +74,7 @@ class ReplayedOrder:
         if epoch < self._next and epoch not in self._epochs:
             self._rewind()
         while self._next <= epoch:
-            for sampler in (self._sampler, getattr(self._sampler, "sampler", None)):
-                if sampler is not None and hasattr(sampler, "set_epoch"):
-                    sampler.set_epoch(self._next)
+            set_epoch(self._sampler, self._next)
             with seeded(self.seed, self._next):
                 items = [list(map(int, item)) if self.of_batches else item for item in self._sampler]
             if not items:
@@ -110,10 +109,3 @@ class ReplayedOrder:
         dataset index, or a list of indices."""
         epoch = self.epoch_of(number)
         return epoch, self._epoch(epoch)[number - self.total(epoch)]
-
-
-def _has_length(sampler: Any) -> bool:
-    try:
-        return isinstance(sampler, Sized) and len(sampler) >= 0
-    except TypeError:  # a batch sampler around an endless sampler
-        return False

@@ -111,6 +111,9 @@ class Feed(ABC):
             )
         return replace(config, microbatch=math.lcm(config.microbatch, self.batch * ranks))
 
+    def confirm_shares(self) -> None:  # noqa: B027
+        """Find out whether the script's sampler splits the data by rank. All ranks must call it together."""
+
     def set_seeds(self, seeds: JobSeeds) -> None:  # noqa: B027
         """Take the job's seeds, unless the data has its own. Call it between ``sample`` and ``configure``."""
 
@@ -196,14 +199,14 @@ def runs_of(samples: Iterable[SampleId]) -> list[tuple[int, int, int]]:
     return runs
 
 
-def with_identity(config: JobConfig, identity: str) -> JobConfig:
+def with_identity(config: JobConfig, identity: str, remedy: str = "") -> JobConfig:
     """Add ``identity``, a description of the data and its order, to the digest that all replicas must share.
-    Raises ConfigError if the ranks of this replica have different identities."""
+    Raises ConfigError if the ranks of this replica have different identities, with ``remedy`` added."""
     if config.ranks_per_replica > 1 and dist.is_initialized():
         first = of_first_rank(identity)
         if (other := first_given("" if identity == first else identity)) is not None:
             raise ConfigError(
                 f"the data of rank 0 has {first}, that of rank {other.first} has {other.value}: give every "
-                "rank all of the data, with the same seed; the trainer splits it"
+                "rank all of the data, with the same seed; the trainer splits it" + (remedy and f"; {remedy}")
             )
     return replace(config, initial_digest=fingerprint([config.initial_digest, identity]))

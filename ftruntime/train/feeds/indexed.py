@@ -22,6 +22,7 @@ from ftruntime.protocol.ledger import Ledger, SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
+from ._sampler_shares import REMEDY, confirmed
 from .agreement import Agreement
 from .content import attributes_of, fingerprint, reseed, sampled, seeded
 from .custom_sampler import ReplayedOrder
@@ -31,7 +32,7 @@ from .mixture import HISTORY, Mixture, continue_mixture
 from .prefetch import Prefetcher
 from .ramp import Ramp
 from .repeated import sample_in, slots_for
-from .samplers import Order, _generator_of, order_of
+from .samplers import Order, _generator_of, _shares_of, order_of
 
 Numbers = tuple[int, ...]  # the samples of one batch, by their places in the job's sequence
 _PROBES = 8
@@ -56,7 +57,8 @@ class IndexedFeed(Feed):
         self._loader = loader
         self.maker = loader.dataset
         self._limit = DamageLimit(max_damaged)
-        self._order = order_of(loader)
+        self._shares = _shares_of(loader)
+        self._order = order_of(loader, shares=self._shares)
         self._seed = self._order.seed  # of what the dataset and the collator draw
         self.batch = batch = 1 if self._order.of_batches else batch
         self.epoch_size = self._order.size
@@ -84,11 +86,19 @@ class IndexedFeed(Feed):
         else:
             self._find_end()
 
+    def confirm_shares(self) -> None:
+        """Take the sampler as it is, unless the ranks confirm its shares. All ranks call it together."""
+        if isinstance(self._order, ReplayedOrder) and confirmed(self._shares) is not self._shares:
+            self._shares = None
+            self._order = order_of(self._loader)
+            self.epoch_size = self._order.size
+            self.check_order()
+
     def set_seeds(self, seeds: JobSeeds) -> None:
         if _generator_of(self._loader) is None and not self._order.seed:
             self._seed = seeds.draws
             if seeds.order:
-                self._order = order_of(self._loader, seeds.order)
+                self._order = order_of(self._loader, seeds.order, self._shares)
 
     def _find_end(self) -> None:
         """Find where the last epoch ends. A custom sampler must run through all epochs for that, since their
@@ -171,7 +181,7 @@ class IndexedFeed(Feed):
         saved.update(block=self._striping.block, order=order_id, total=slots)
         if self._total:
             config = replace(config, stream_ends=self._striping.ends(slots))
-        return with_identity(config, identity)
+        return with_identity(config, identity, REMEDY if isinstance(order, ReplayedOrder) else "")
 
     def _continue_mixture(self, config: JobConfig, identity: str) -> bool:
         """Let each part of a ``Mixture`` continue where it was, and return whether the data can do that.

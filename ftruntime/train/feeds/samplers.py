@@ -12,6 +12,7 @@ import torch
 from ftruntime.data.order import random_bits, shuffled
 from ftruntime.protocol.errors import ConfigError
 
+from ._sampler_shares import AllShares, all_shares
 from .content import fingerprint
 from .custom_sampler import ReplayedOrder
 
@@ -54,16 +55,25 @@ def _generator_of(loader: Any) -> Any:
     return own or loader.generator
 
 
-def order_of(loader: Any, seed: int = 0) -> Order | ReplayedOrder:
-    """Return the sample order that the sampler of ``loader`` defines for the whole job, with ``seed`` unless
-    it has its own. Raises ConfigError for a sampler that cannot be replayed."""
+def _shares_of(loader: Any) -> AllShares | None:
+    """Return all shares of the loader's sampler, if it is the script's own and seems to split by rank."""
+    batches = loader.batch_sampler
+    if batches is not None and _library_class(batches) != "BatchSampler":
+        return all_shares(batches, loader.dataset, 0)
+    sampler, batch = (loader.sampler, 1) if batches is None else (batches.sampler, batches.batch_size)
+    return None if _library_class(sampler) else all_shares(sampler, loader.dataset, batch)
+
+
+def order_of(loader: Any, seed: int = 0, shares: AllShares | None = None) -> Order | ReplayedOrder:
+    """Return the sample order that the sampler of ``loader``, or else its ``shares``, define for the whole
+    job, with ``seed`` unless it has its own. Raises ConfigError for a sampler that cannot be replayed."""
     if generator := _generator_of(loader):
         seed = generator.initial_seed()
     sampler = loader.sampler
     batches = loader.batch_sampler
     if batches is not None:
         if _library_class(batches) != "BatchSampler":
-            return ReplayedOrder(batches, loader.dataset, seed, of_batches=True)
+            return ReplayedOrder(batches if shares is None else shares, loader.dataset, seed, of_batches=True)
         sampler = batches.sampler
     match _library_class(sampler):
         case "SequentialSampler":
@@ -81,7 +91,7 @@ def order_of(loader: Any, seed: int = 0) -> Order | ReplayedOrder:
             return Order(name, len(sampler), seed, _Weighted(sampler))
     if isinstance(sampler, list | tuple | range):
         return _listed(sampler, seed, shuffle=False)
-    return ReplayedOrder(sampler, loader.dataset, seed, of_batches=False)
+    return ReplayedOrder(sampler if shares is None else shares, loader.dataset, seed, of_batches=False)
 
 
 def _library_class(sampler: object) -> str:
