@@ -257,6 +257,15 @@ def test_a_models_own_compile_implies_the_compiler(tmp_path, owner, is_implied):
     assert bool(LibraryImports([str(script)]).implied) == is_implied
 
 
+@pytest.mark.parametrize(
+    "script", ["import lightning_fabric", "from lightning_fabric import Fabric\nimport torch"]
+)
+def test_torch_is_preloaded_for_a_script_that_imports_lightning_first(tmp_path, script):
+    pytest.importorskip("lightning_utilities")
+    assert found(tmp_path, train=script) == ["import torch"]
+    assert found(tmp_path, train=f"import os\nos.environ['OMP_NUM_THREADS'] = '2'\n{script}") == []
+
+
 def test_names_of_lazy_libraries_imply_their_imports(tmp_path):
     script = "import fthsdp, torch, wandb, transformers as hf\nfthsdp.Trainer(hf.Trainer, torch.compile)"
     assert len(found(tmp_path, train=script)) == 4

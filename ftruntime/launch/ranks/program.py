@@ -30,11 +30,15 @@ LIBRARIES: Final = frozenset(
 )
 ALWAYS_LIBRARIES: Final = ("fthsdp", "ftruntime", "torch", "numpy")  # wherever they are installed
 _LAZY_LIBRARIES: Final = ("fthsdp", "transformers", "diffusers")  # they import a name when it is first used
+# These read the rank when they are imported, so only the torch that they import can be preloaded.
+_LIGHTNING: Final = ("lightning", "pytorch_lightning", "lightning_fabric")
 _COMPILER: Final = ("import torch._inductor.compile_fx", "import torch.utils.cpp_extension")
 MOST_FILES: Final = 500  # of the program's own that are searched
 MOST_INSTALLED_FILES: Final = 20  # of each installed package
 # These variables are read when they are needed, and not by an import.
-LATE_VARIABLES: Final = re.compile(r"(MASTER|NCCL|GLOO|WANDB|TOKENIZERS|CUBLAS)_\w+")
+LATE_VARIABLES: Final = re.compile(
+    r"(MASTER|NCCL|GLOO|WANDB|TOKENIZERS|CUBLAS)_\w+|PYTORCH_NVML_BASED_CUDA_CHECK|USE_LIBUV"
+)
 _CHANGING_CALL: Final = re.compile(
     r"(\w+\.)?(environ\.(setdefault|update|pop)|putenv|unsetenv|load_dotenv)|sys\.path\.\w+"
 )
@@ -184,6 +188,8 @@ class LibraryImports:
                     self._search_module(name, None)
             elif not self._is_library(top):
                 self._search_module(name, found)
+                if top in _LIGHTNING and self.complete and self._installed_files[top]:
+                    found.append("import torch")
             elif self.complete:
                 found.append(statement)
 
