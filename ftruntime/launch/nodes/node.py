@@ -32,7 +32,7 @@ from ftruntime.launch.ranks.local_ranks import (
     job_variables,
     starter_of,
 )
-from ftruntime.launch.ranks.locality import gpu_cores, own_place
+from ftruntime.launch.ranks.locality import _visible_gpus, gpu_cores, own_place
 from ftruntime.launch.ranks.meeting import MeetingPoint
 from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all, raise_file_limit, rank_of
 from ftruntime.launch.ranks.torchrun import RankLogs, Torchrun
@@ -94,6 +94,7 @@ class Node:
             raise ConfigError(f"--host {host!r} is no name of a host: use letters, digits, dots and dashes")
         self._place = own_place(place)
         gpu_cores()  # asks nvidia-smi now, which takes too long for the loop
+        self._gpus = _visible_gpus()
         raise_file_limit()  # a meeting point takes three descriptors for each client
         self._key = checked_token(token)
         self._loop = loop
@@ -324,6 +325,7 @@ class Node:
             unchanged_s=self._unchanged_at_join_s,
             site=self._vitals.site,
             own_folder=self._own_folder or "",
+            gpus=self._gpus,
             config=read_config(self._own_folder) if self._own_folder and self._has_started_leader() else b"",
         )
         self._connection.send(Frame(report))

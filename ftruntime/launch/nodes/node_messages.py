@@ -78,6 +78,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     vitals:   whether the ranks of the assignment advance
     own_folder:  where its ranks keep their files, if it does not see the launcher's folder
     config:   the ``job.json`` that they have written there
+    gpus:     those that the node sees, by names that are unique on its machine
     site:     that of ``vitals``. It travels apart, since a launcher of 0.6 refuses a longer tuple
     unchanged_s:  likewise. A new launcher would otherwise time a hang from its own start
     """
@@ -96,6 +97,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     shared: str = ""
     own_folder: str = ""
     config: bytes = b""
+    gpus: tuple[str, ...] = ()
     unchanged_s: float = 0.0
     # These change in every second, and must stay last (``_report_reader.py``).
     steps: StepCount = StepCount()

@@ -222,6 +222,8 @@ class NodePool:
         self._first_ticks: dict[str, int] = {}  # at which they first did so
         self._holders: dict[str, str] = {}  # the newest node of each host
         self._spans: dict[Replica, str] = {}  # the last line about a replica in several domains
+        self._gpu_users: dict[tuple[str, str], str] = {}  # the last node with ranks, by machine and GPU
+        self._has_shared_gpus = False
         self._cut_off = CutOffHosts()
         self._acquittals: dict[Replica, dict[Position, list[Callable[[], None]]]] = {}  # of cut-off hosts
         self.without_hosts: set[Replica] = set()  # replicas for which too few nodes are free
@@ -440,7 +442,24 @@ class NodePool:
             if (part := self._parts[replica][index]).ranks:
                 self._attach(part, node)
                 self._send(node)
+                self._warn_of_shared_gpus(node)
         self._count_free()
+
+    def _warn_of_shared_gpus(self, node: _Node) -> None:
+        """Warn, once in a launch, if the new ranks of ``node`` take GPUs on which another node runs ranks."""
+        name = node.report.name
+        machine = name.partition("/")[0]
+        for gpu in node.report.gpus[: self._job.local_ranks]:
+            other, self._gpu_users[machine, gpu] = self._gpu_users.get((machine, gpu), name), name
+            is_in_use = (
+                other in self._nodes and other in self._busy and not self._is_silent(self._busy[other])
+            )
+            if other != name and is_in_use and not self._has_shared_gpus:
+                self._has_shared_gpus = True
+                say(
+                    f"nodes {other} and {name} run ranks on the same GPUs of host {machine}: start one node "
+                    "on each host, as with srun --ntasks-per-node=1, or show each node only its own GPUs"
+                )
 
     def _free(self) -> Iterator[_Node]:
         busy, excluded = self._busy, self._excluded()

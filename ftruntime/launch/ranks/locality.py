@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
 import re
 import subprocess
@@ -84,6 +85,18 @@ def gpu_cores(variables: Mapping[str, str] = os.environ) -> list[set[int]]:
     except (OSError, ValueError):
         return []
     return cores if all(cores) else []
+
+
+def _visible_gpus(variables: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+    """Return a name for each GPU that this process sees, in CUDA's order. It is the end of the GPU's UUID if
+    nvidia-smi tells that, since a scheduler may show each task another GPU as number 0."""
+    rows = _smi("--query-gpu=index,uuid,pci.bus_id", "--format=csv,noheader").splitlines()
+    uuids = {fields[0]: fields[1] for row in rows if len(fields := row.split(", ")) == 3}
+    names = map(str.strip, variables.get("CUDA_VISIBLE_DEVICES", ",".join(uuids)).split(","))
+    return tuple(
+        uuids.get(name, next((uuid for uuid in uuids.values() if uuid.startswith(name)), name))[-12:]
+        for name in itertools.takewhile(lambda name: re.match(r"\d|GPU-|MIG-", name), names)
+    )
 
 
 def _parse_cores(listed: str) -> set[int]:
