@@ -47,7 +47,7 @@ import torch
 from fthsdp import Trainer
 model = torch.nn.Linear(8, 8)
 data = torch.utils.data.DataLoader(torch.ones(64, 8))
-job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data=data, config={"timeouts": {"chunk": 60}})
+job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data=data, config={"timeouts": {"chunk": 29}})
 for step in job.steps(until=3):
     for x in step:
         step.backward(model(x).mean())

@@ -207,5 +207,5 @@ def test_a_job_whose_ranks_all_list_the_same_share_trains_only_that(tmp_path):
 
 @pytest.mark.slow
 def test_shares_that_cannot_be_rebuilt_are_refused_with_the_fix(tmp_path):
-    with pytest.raises(SystemExit, match="Precomputed.*num_replicas=1, rank=0"):
+    with pytest.raises(SystemExit, match=r"Precomputed.*num_replicas=1, rank=0"):
         run_job(partial(train, Precomputed, tmp_path), 2, tmp_path / "run", replicas=1)
