@@ -209,3 +209,30 @@ def test_a_job_whose_ranks_all_list_the_same_share_trains_only_that(tmp_path):
 def test_shares_that_cannot_be_rebuilt_are_refused_with_the_fix(tmp_path):
     with pytest.raises(SystemExit, match=r"Precomputed.*num_replicas=1, rank=0"):
         run_job(partial(train, Precomputed, tmp_path), 2, tmp_path / "run", replicas=1)
+
+
+@pytest.mark.slow
+def test_the_hugging_face_trainer_trains_all_shares_of_its_sampler(tmp_path):
+    from transformers import Trainer as Stock
+    from transformers import TrainingArguments
+
+    from fthsdp.huggingface import fault_tolerant
+
+    class Own(Stock):
+        def _get_train_sampler(self, *unused):
+            return ByLength(self.train_dataset)
+
+        def compute_loss(self, model, inputs, *unused, **more):
+            seen[self.state.global_step] = inputs["x"].tolist()
+            return model(inputs["x"][:, None].float()).mean()
+
+    def main():
+        sizes = {"per_device_train_batch_size": 2, "num_train_epochs": 2}
+        args = TrainingArguments(tmp_path, use_cpu=True, remove_unused_columns=False, report_to=[], **sizes)
+        data = [{"x": row} for row in range(16)]
+        fault_tolerant(Own)(torch.nn.Linear(1, 1), args, train_dataset=data).train()
+        (tmp_path / f"rows-{os.getpid()}").write_text("\n".join(map(json.dumps, seen.values())))
+
+    seen = {}
+    run_job(main, 2, tmp_path / "run", replicas=1)
+    assert trained(tmp_path) == dict.fromkeys(range(16), 2)
