@@ -146,6 +146,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_STEP_COUNT": ("", "Where a script without a Trainer counts its optimizer steps."),
         "FTHSDP_HEARTBEAT": ("", "Where a rank shows its launcher that it advances."),
         "FTHSDP_EARLIER_WORK": ("", "What a restarted script without a Trainer has to continue."),
+        "FTHSDP_SAVE_RECORDS": ("", "Where that script's ranks record their saves, for `--resume`."),
         "FTHSDP_BARE_LINE": (
             "",
             "The command has no options, and starts again if the script makes a Trainer.",

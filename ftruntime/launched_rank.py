@@ -17,7 +17,8 @@ from typing import Final
 
 from .after_import import when_imported
 from .copies import refuse_copies, watch_until_joined
-from .resume_check import ResumeCheck
+from .resume_check import ResumeCheck, record_saves
+from .script_saves._recorder import VARIABLE as SAVE_RECORDS
 from .step_count import EARLIER, Earlier, step_counter
 
 STDOUT: Final = "FTHSDP_STDOUT"
@@ -38,6 +39,8 @@ def prepare_rank() -> None:
     atexit.register(lambda: step_counter.note_error(getattr(sys, "last_value", None)))
     if os.environ.pop(BARE_LINE, ""):
         watch_until_joined(_AwaitRelaunch())
+    if records := os.environ.pop(SAVE_RECORDS, ""):  # first, so that the check sees the script's own paths
+        record_saves(Path(records), step_counter)
     if earlier := os.environ.pop(EARLIER, ""):
         ResumeCheck(Earlier(*json.loads(earlier)), step_counter).start()
     when_imported("torch", _watch_start)

@@ -35,6 +35,8 @@ from typing import Any, Final, NoReturn
 from ._kept_files import INDEX, KeptFiles
 from .after_import import when_imported
 from .copies import callers, watch_until_joined
+from .script_saves._names import DRAFT
+from .script_saves._recorder import SaveRecorder
 from .step_count import STATE_MAKER, Earlier, StepCounter, file_time, own_count
 
 SMALL_BYTES: Final = 64 << 20  # of logs and other files that are no checkpoints, which are kept in memory
@@ -49,7 +51,6 @@ EVENTS: Final = frozenset(
 )
 COMPILERS: Final = ("torch._inductor", "torch._dynamo", "torch._functorch", "triton")  # they keep caches
 DELETES: Final = re.compile(r"""(^|[\s;&|'"/])rm[\s'"]""")
-DRAFT: Final = re.compile(r"[._-](tmp|temp|partial|incomplete)$")  # what an interrupted save has left
 # These open files in native code, which raises no audit event. The columns are the module, the function, the
 # position and name of its path, and how it opens that.
 NATIVE: Final = (
@@ -281,6 +282,40 @@ class ResumeCheck:
         _say(f"ConfigError: the restarted script does not resume: {finding}")
         time.sleep(PUT_BACK_S)
         os._exit(1)
+
+
+def record_saves(folder: Path, counter: StepCounter) -> None:
+    """Show the same file operations to a recorder, by which ``--resume`` finds the newest checkpoint."""
+    recorder = SaveRecorder(folder, counter)
+    sys.addaudithook(recorder.audit)
+    os.register_at_fork(after_in_child=recorder.forget)
+    atexit.register(recorder.exiting)
+    counter.on_note = recorder.noted
+
+    def wrap(module: str, name: str, position: int, keyword: str) -> None:
+        if (original := getattr(sys.modules[module], name, None)) is None:
+            return
+
+        @functools.wraps(original, updated=())
+        def recorded(*args: Any, **kwargs: Any) -> object:
+            def save(target: Any) -> object:
+                if position < len(args):
+                    return original(*args[:position], target, *args[position + 1 :], **kwargs)
+                return original(*args, **kwargs | {keyword: target})
+
+            if position >= len(args) and keyword not in kwargs:
+                return original(*args, **kwargs)
+            target = args[position] if position < len(args) else kwargs[keyword]
+            return recorder.native_save(
+                save, args[0] if args else kwargs.get("obj"), target, module == "torch"
+            )
+
+        recorded.__module__ = module  # or it could not be pickled for a worker
+        setattr(sys.modules[module], name, recorded)
+
+    for module, name, position, keyword, flags in NATIVE:
+        if flags == os.O_WRONLY:
+            when_imported(module, functools.partial(wrap, module, name, position, keyword))
 
 
 def _say(line: str) -> None:

@@ -18,7 +18,7 @@ import time
 import traceback
 import weakref
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
 from .copies import callers, watch_until_joined
@@ -119,6 +119,12 @@ class StepCounter:
         self._has_compiled_step = False
         self._slot: tuple[int, int] | None = None  # a descriptor and an offset
         self._lock = threading.RLock()
+        self.on_note: Callable[[], object] = lambda: None
+
+    @property
+    def optimizers(self) -> list[Any]:
+        """Those that have taken a step."""
+        return list(self._steps)
 
     def open(self) -> None:
         path, _, position = os.environ.get(VARIABLE, "").partition(":")
@@ -187,6 +193,7 @@ class StepCounter:
             self.count = self.count._replace(**fields)
         if self._slot is not None:
             os.pwrite(self._slot[0], SLOT.pack(*self.count), self._slot[1])
+        self.on_note()
 
 
 def own_count(optimizer: Any) -> int | None:

@@ -18,7 +18,6 @@ from .records import Exported, Operation, Record, Rested, Update, Wrote
 
 # The header of a tensor's elements in an archive of ``torch.save``. It ends with the lengths of what follows.
 ELEMENTS: Final = re.compile(rb"PK\x03\x04.{22}(.{4})(?=\w+/data/0)", re.DOTALL)
-NUMBERED: Final = re.compile(r"(?:step|iter|epoch|ckpt|checkpoint|model|state)s?[-_=]?(\d+)", re.IGNORECASE)
 
 
 class Save(NamedTuple):
@@ -40,11 +39,6 @@ class Save(NamedTuple):
         named = {file for path in self.paths for file in (path, *path.rglob("*")) if file.is_file()}
         found = [file for file in named if file.resolve().is_relative_to(run)]
         return sorted(found, key=lambda file: (-file.stat().st_size, file))
-
-
-def kind_of_file(path: Path | str) -> str:
-    """Return what the files of successive checkpoints have in common: their path without its numbers."""
-    return re.sub(r"\d+", "#", str(path))
 
 
 def saves_optimizer(records: Sequence[Record]) -> bool:
@@ -81,19 +75,6 @@ def saves(records: Sequence[Record], with_optimizer: bool) -> list[Save]:
 
 def _is_within_save(record: Record) -> bool:
     return isinstance(record, Operation | Exported) or getattr(record, "point", "").startswith("checkpoint.")
-
-
-def step_in_name(file: Path, updates: int) -> int:
-    """Return the step number in the name of checkpoint ``file``, or ``updates`` if the name has none.
-
-    ``updates`` is the number of updates in the saved state. The name may show another number: some scripts
-    use the index of the last update, which is one less, and some count in other units.
-    """
-    numbers = {int(number) for number in re.findall(r"\d+", f"{file.parent.name}/{file.name}")}
-    if not (numbers - {0}) & {updates, updates - 1}:
-        named = NUMBERED.findall(file.parent.name) or NUMBERED.findall(file.name)
-        return next(filter(None, map(int, reversed(named))), updates)
-    return updates if updates in numbers else updates - 1
 
 
 def exports(records: Sequence[Record], folder: Path) -> set[Path]:

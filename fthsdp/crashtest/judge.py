@@ -30,11 +30,12 @@ from ftruntime.launch.ranks.error_output import ERROR_LINE
 from ftruntime.observe import short
 from ftruntime.observe.activity import LIBRARY_FOLDERS
 from ftruntime.observe.messages import PREFIX
+from ftruntime.script_saves._names import kind_of_file
 
 from ..cli import SHADOWED
 from . import compare, noise, restarts, samples
 from .averages import moving_averages
-from .checkpoints import exported_weights, exports, has_content, kind_of_file, saves_optimizer
+from .checkpoints import exported_weights, exports, has_content, saves_optimizer
 from .compare import Comparison, scheduled_rate_differs
 from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway, describe
 from .history import History, Step, Whole, history_of

@@ -13,8 +13,9 @@ from itertools import pairwise
 from typing import Final
 
 from faultinject import vocabulary as v
+from ftruntime.script_saves._names import kind_of_file
 
-from .checkpoints import kind_of_file, saves
+from .checkpoints import saves
 from .history import History, Step
 from .records import SAVING, Read, Saved
 from .run import Run

@@ -29,6 +29,7 @@ from ftruntime.launch.hook import hook_variables
 from ftruntime.launch.ranks.fork_server import Fork
 from ftruntime.limits import HANG_S, notice_seconds
 from ftruntime.protocol.redaction import masked
+from ftruntime.script_saves._names import resume_arguments
 
 from . import services, submission
 from .checkpoints import (
@@ -38,7 +39,6 @@ from .checkpoints import (
     next_folder,
     recorded_checkpoints,
     saves,
-    step_in_name,
     step_of,
 )
 from .job import CrashTestJob, program_of, with_launch_options, words
@@ -277,11 +277,7 @@ class Scheduler:
         """Return the ``--resume`` arguments, filled in for the newest complete checkpoint, or [] if none."""
         if (newest := self._newest_checkpoint()) is None:
             return []
-        file, updates = newest
-        arguments = list(words(self._job.resume))
-        for name, value in (("file", file), ("folder", file.parent), ("step", step_in_name(file, updates))):
-            arguments = [word.replace(f"{{{name}}}", str(value)) for word in arguments]
-        return arguments
+        return resume_arguments(words(self._job.resume), *newest)
 
     def _newest_checkpoint(self) -> tuple[Path, int] | None:
         """Return a file of the newest complete checkpoint, and its number of updates."""

@@ -60,7 +60,11 @@ class LaunchCommand(click.Command):
         names = [name for one in options for name in one.opts]
         ctx.meta[WORDS] = list(args)
         ctx.meta[__name__] = found = translate(args, names, flags, ctx.with_resource(contextlib.ExitStack()))
-        return super().parse_args(ctx, found.arguments)
+        is_untranslated = found.arguments is args  # which a line with --resume before its script never is
+        rest = super().parse_args(ctx, found.arguments)
+        if is_untranslated and ctx.params.get("resume"):
+            raise click.UsageError("--resume follows the script: if it is the script's, write -- before that")
+        return rest
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the line, and run it again if it was wrongly taken for torchrun's."""
@@ -83,9 +87,9 @@ class LaunchCommand(click.Command):
             os.environ[NOTICE] = found.notice_s
         given, line = ctx.params, found.line
         if line is not None:
-            # The folder of a script without a Trainer holds nothing that it needs.
+            # The folder of a script without a Trainer holds nothing that it needs, except with --resume.
             is_default = ctx.get_parameter_source("folder") is ParameterSource.DEFAULT
-            given.update(torchrun=line, any_folder=line.is_plain and is_default)
+            given.update(torchrun=line, any_folder=line.is_plain and is_default and not given["resume"])
         if not found.head:
             return super().invoke(ctx)
         at, token = launcher_and_token(str(Endpoint(found.head, given["port"])))
@@ -152,6 +156,13 @@ class LaunchCommand(click.Command):
     "--max-restarts",
     type=click.IntRange(0),
     help="Most restarts of a replica. With a Trainer, preemptions do not count. Default: no limit.",
+)
+@click.option(
+    "--resume",
+    default="",
+    metavar="ARGUMENTS",
+    help="Added to a script without a Trainer once it has a checkpoint. {file}, {folder} and {step} name the "
+    "newest complete one.",
 )
 @click.option(
     "--ranks-per-node",

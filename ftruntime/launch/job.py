@@ -48,6 +48,7 @@ from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_ad
 from ftruntime.wire.ends import family
 
 from ._continuity import Continuity
+from ._resume import RECORDS, checked_words, next_arguments
 from ._terms import Term
 from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
@@ -101,6 +102,7 @@ class Options:
     max_restarts: int | None = None
     torchrun: Torchrun | None = None
     any_folder: bool = False  # if ``folder`` is taken, a numbered one beside it will do
+    resume: str = ""
 
 
 class UnexpectedTrainer(Exception):
@@ -115,6 +117,7 @@ class LaunchedJob:
     """
 
     _term: Term | None = None
+    _resume: tuple[str, ...] = ()  # the arguments of --resume in the present life
 
     def __init__(self, options: Options, start_rank: StartRank | None = None) -> None:
         log_as("launcher")
@@ -163,6 +166,7 @@ class LaunchedJob:
             self._pool.commits = self._launcher.commits
             self._pool.contributes = self._launcher.contributes
             self._pool.on_config = self._read_config
+            self._pool.resume_arguments = self._resume_arguments
         self._launcher.on_first_join = self._first_joined
         self._launcher.min_replicas = options.min_replicas or options.replicas
         # A late save of an earlier term must not keep this one from beginning.
@@ -422,12 +426,17 @@ class LaunchedJob:
     def _earlier(self) -> Earlier | None:
         return self._supervisor.script.earlier(self._launched_at)
 
+    def _resume_arguments(self) -> tuple[str, ...]:
+        text, is_restart = self._options.resume, self._earlier() is not None
+        return next_arguments(text, self._options.folder, is_restart) if text else ()
+
     def _grace_s(self, replica: Replica, silent: Collection[Replica], is_heard: bool) -> float:
         return self._supervisor.grace_s(replica, silent, is_heard, self._config.timeouts)
 
     def _spawn(self, replica: Replica, position: Position, life: int) -> Process:
         missing = self._launcher.missing(replica)
         if all(before in missing for before in range(position)):  # each life gets a new TCPStore
+            self._resume = self._resume_arguments()
             if replica in self._meetings:
                 self._meetings.pop(replica).close()
             at = self._master or Endpoint(self._address, 0)
@@ -435,7 +444,16 @@ class LaunchedJob:
         meeting = self._meetings[replica].endpoint
         failed_at = self._launcher.failed_at(replica)
         process = self._ranks.start(
-            self._spec, replica, position, life, meeting, missing, failed_at, earlier=self._earlier()
+            self._spec,
+            replica,
+            position,
+            life,
+            meeting,
+            missing,
+            failed_at,
+            (),
+            self._earlier(),
+            self._resume,
         )
         self._machine.families.add(replica, process.pid)
         return process
@@ -716,6 +734,7 @@ def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path
         first_life=int(lives.read_text()) if lives.exists() else 0,
         max_restarts=options.max_restarts,
         torchrun=options.torchrun,
+        save_records=str(options.folder.absolute() / RECORDS) if options.resume else "",
     )
 
 
@@ -727,6 +746,11 @@ def _check(options: Options) -> None:
         raise ConfigError(f"--folder {options.folder} is a file: name a folder")
     if options.on_gpu_loss == "shrink" and options.ranks == 1:
         raise ConfigError("a replica of --ranks 1 cannot shrink: leave --on-gpu-loss out")
+    if checked_words(options.resume) and (options.replicas > 1 or "://" in options.checkpoints):
+        raise ConfigError(
+            "--resume is for a script without a Trainer, in one replica and a shared --folder: "
+            "leave it out, since a Trainer resumes by itself"
+        )
     if not options.ranks_per_node:
         check_script(options.command, options.torchrun)
     elif options.ranks % options.ranks_per_node:

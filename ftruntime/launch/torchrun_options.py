@@ -83,13 +83,13 @@ def translate(
     during the job. Raises click.UsageError."""
     found = _split(words, own, own_flags)
     variables = sorted(name for name in os.environ if name.startswith("PET_"))
-    has_limit = bool(found.value("--max-restarts"))
+    is_of_one_replica = any(map(found.value, ("--max-restarts", "--resume")))
     has_size = any(map(found.value, SIZES)) and not _replicas_sharing_pods(found)
     if not found.torchruns and (has_size or not found.program):
         notes = [f"{name} is ignored, because the command gives the job's size" for name in variables]
-        arguments = ["--replicas=1", *found.own, "--", *found.program] if has_limit else words
+        arguments = ["--replicas=1", *found.own, "--", *found.program] if is_of_one_replica else words
         return Translation(arguments, tuple(notes))
-    if not (found.torchruns or variables or has_limit or _is_bare(words)):
+    if not (found.torchruns or variables or is_of_one_replica or _is_bare(words)):
         return Translation(words)
     return _Line(found, held).translation()
 

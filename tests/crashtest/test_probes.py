@@ -14,12 +14,13 @@ import pytest
 import torch
 from torch import nn
 
-from fthsdp.crashtest.checkpoints import exported_weights, exports, saves, step_in_name
+from fthsdp.crashtest.checkpoints import exported_weights, exports, saves
 from fthsdp.crashtest.probe import copies
 from fthsdp.crashtest.probe.files import WRITING, FileProbe
 from fthsdp.crashtest.probe.state import StateFinder
 from fthsdp.crashtest.probe.training import TrainingProbe
 from fthsdp.crashtest.records import Update
+from ftruntime.script_saves._names import step_in_name
 
 GLOBAL = object()
 

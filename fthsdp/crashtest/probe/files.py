@@ -22,6 +22,8 @@ from typing import Any, Final
 import torch
 
 from ftruntime.after_import import when_imported
+from ftruntime.script_saves._names import CHECKPOINT, LOG_FILE
+from ftruntime.script_saves._names import has_optimizer as _has_optimizer
 
 from ..records import HOME, LIBRARY_CACHES, SAVED, SAVING, Exported, Read, Refused, Wrote
 from .copies import is_readable
@@ -34,10 +36,8 @@ from .tensors import combined, summarise, tensors_in
 from .training import TrainingProbe, wrap
 
 WEIGHT_SUFFIXES: Final = ("pt", "pth", "safetensors")
-CHECKPOINT: Final = re.compile(rf"checkpoint|ckpt|\.({'|'.join(WEIGHT_SUFFIXES)}|distcp)$", re.IGNORECASE)
 PACKED_TYPES: Final = (torch.int8, torch.uint8, torch.int32)  # in which quantised weights are stored
 EXPORT: Final = re.compile(r"\.(onnx|gguf|pt2)$|(model|weight|final|export).*\.(bin|np[yz]|pkl)$")
-LOG_FILE: Final = re.compile(r"\.(log|txt|csv|jsonl|lock|py|pyc|yaml|png|jpg)$|tfevents")
 LIBRARY_CACHE: Final = re.compile(rf"/{HOME}/(\.triton|\.cache/({'|'.join(LIBRARY_CACHES)}))/")
 REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")
 LINKS: Final = ("os.symlink", "os.link")
@@ -281,17 +281,6 @@ def _matrices(content: Any) -> list[torch.Tensor] | None:
 def _is_plain(tensor: torch.Tensor) -> bool:
     is_dense = tensor.layout is torch.strided and not tensor.is_nested
     return type(tensor) in (torch.Tensor, torch.nn.Parameter) and is_dense and is_readable(tensor)
-
-
-def _has_optimizer(content: Any, depth: int = 3) -> bool:
-    """Return whether ``content`` is or holds the ``state_dict`` of an optimizer."""
-    if isinstance(content, dict) and "param_groups" in content:
-        return True
-    if isinstance(content, dict):
-        content = list(content.values())
-    if depth == 0 or not isinstance(content, list | tuple):
-        return False
-    return any(_has_optimizer(part, depth - 1) for part in content)
 
 
 def _absolute(path: Any) -> Path | None:

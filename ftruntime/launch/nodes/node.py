@@ -482,6 +482,7 @@ class Node:
                     work.failed_at,
                     work.place,
                     work.earlier,
+                    work.resume,
                 )
             except OSError as error:
                 self._exits.append(RankExit(position, 1, f"it cannot be started: {error}"))

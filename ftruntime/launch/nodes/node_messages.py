@@ -28,6 +28,7 @@ class Assignment(msgspec.Struct, frozen=True):
     failed_at:  the Unix time at which the previous life failed, or 0
     place:    where the replica as a whole lies in the network
     earlier:  the work that a script without a Trainer has to continue
+    resume:   the arguments that name that script's checkpoint
     """
 
     replica: Replica
@@ -39,6 +40,7 @@ class Assignment(msgspec.Struct, frozen=True):
     failed_at: float = 0.0
     place: Place = ()
     earlier: Earlier | None = None
+    resume: tuple[str, ...] = ()
 
     @property
     def positions(self) -> list[Position]:

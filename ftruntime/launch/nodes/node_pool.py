@@ -200,6 +200,7 @@ class NodePool:
         self.contributes: Callable[[Replica], bool] = lambda replica: False  # to the open round
         self._has_returned = has_returned
         self.on_config: Callable[[], object] = lambda: None  # a node has sent the job's configuration
+        self.resume_arguments: Callable[[], tuple[str, ...]] = tuple  # for the life that begins
         self.lacks_journals = False  # some node keeps them in a folder of its own
         self._loop = loop
         self._job = job
@@ -435,7 +436,7 @@ class NodePool:
         whole = Assignment(
             replica, life, 0, count, meeting, self._missing, self._failed_at(replica), place, self._earlier()
         )
-        self._parts[replica] = self._split(whole)
+        self._parts[replica] = self._split(msgspec.structs.replace(whole, resume=self.resume_arguments()))
         self._failed.discard(replica)
         self.release(replica)
         for index, node in nodes.items():

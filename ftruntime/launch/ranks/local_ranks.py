@@ -28,6 +28,7 @@ from ftruntime.observe.stderr import write
 from ftruntime.placement import Place
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica
+from ftruntime.script_saves._recorder import VARIABLE as SAVE_RECORDS
 from ftruntime.step_count import EARLIER, VARIABLE, Earlier, StepCount, merged, new_slot, read_slot
 from ftruntime.wire import Endpoint
 from ftruntime.wire.interface import interface_name
@@ -66,6 +67,7 @@ class JobSpec(msgspec.Struct, frozen=True):
     first_life: int = 0  # of replica 0 in this launch
     max_restarts: int | None = None
     torchrun: Torchrun | None = None
+    save_records: str = ""  # the folder in which ranks record the script's saves, with --resume
 
     @property
     def is_plain(self) -> bool:
@@ -194,12 +196,14 @@ class LocalRanks:
         failed_at: float = 0.0,
         place: Place = (),
         earlier: Earlier | None = None,
+        resume: Sequence[str] = (),
     ) -> Process:
         """Start the process of one rank. Raises OSError.
 
         ``meeting`` is the address of this life's TCPStore, and ``missing`` are the positions of the replica
         that get no process. ``failed_at`` is the Unix time at which the previous life failed, if it did.
         ``place`` is where the replica lies in the network, and ``earlier`` the work that it continues.
+        The script gets the arguments ``resume`` after its own.
         """
         folder = Path(job.folder)
         failure_file = folder / "errors" / f"{rank_name(replica, position)}-{life}.json"
@@ -234,6 +238,8 @@ class LocalRanks:
             environment[VARIABLE] = new_slot(position)
             if earlier is not None:
                 environment[EARLIER] = json.dumps(earlier)
+            if job.save_records:
+                environment[SAVE_RECORDS] = job.save_records
             self._counted = (self._counted | {position}) - set(missing)
             self._is_plain = job.is_plain
         if job.torchrun is not None and meeting == job.torchrun.master:
@@ -242,7 +248,7 @@ class LocalRanks:
         if self._logs is not None:
             sink = self._logs.attach(environment, job.local_ranks)
         with self._errors.file(rank_name(replica, position), life, sink) as stderr:
-            process = self._start_rank(self._command, environment, stderr)
+            process = self._start_rank([*self._command, *resume], environment, stderr)
         if len(self._cores) == job.local_ranks:  # otherwise the script may give a rank any GPU, or several
             bind(process.pid, self._cores[local_rank])
         self._xid_watches[replica, position] = XidWatch(local_rank, process.pid)

@@ -96,7 +96,7 @@ def main() -> None:
     prepare_rank()
     call_hook("enter", True)
     try:
-        run_main(command)
+        run_main(shown[1 + (shown[1] == "-u") :])  # ``command``, perhaps with the arguments of --resume
     except BaseException as error:  # the exit handler of ``prepare_rank`` is not told of a SystemExit
         step_counter.note_error(error)
         raise

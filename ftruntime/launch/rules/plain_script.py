@@ -14,6 +14,10 @@ from ftruntime.step_count import Earlier, StepCount
 from .life_end import Cause, Ended, LifeEnd
 
 REMEDY: Final = "give --max-restarts to restart it anyway"
+TO_RESUME: Final = (
+    "if it needs arguments for that, give fthsdp launch --resume='--resume {file}' or the like; "
+    "--max-restarts restarts it anyway, and may overwrite its checkpoints"
+)
 
 
 class PlainScript:
@@ -70,7 +74,7 @@ class PlainScript:
         ``was_long`` may have trained unseen, as in another process."""
         before, self._failure = self._failure, end.reason
         if self.count.starts_over:
-            return f"{before}; its restart was stopped, because the script did not resume: {REMEDY}"
+            return f"{before}; its restart was stopped, because the script did not resume: {TO_RESUME}"
         if not self._is_asked and self._count_error(end, cause):
             return f"{end.reason}; two starts have trained and failed so, without a new checkpoint: {REMEDY}"
         if self._is_asked or self._first.step or cause is Cause.JOB_ENDS or not self.is_plain:

@@ -1,0 +1,48 @@
+"""The option ``--resume``, which names an unchanged script's newest checkpoint in its arguments."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+from typing import Final
+
+from ftruntime.observe import inform, say
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.script_saves._names import PLACEHOLDERS, resume_arguments
+from ftruntime.script_saves._newest import newest_checkpoint
+
+RECORDS: Final = "saves"  # within the job's folder
+EXAMPLE: Final = "--resume='--resume {file}'"
+
+
+def checked_words(text: str) -> list[str]:
+    """Split the value of ``--resume`` as a shell would. Raises ConfigError."""
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise ConfigError(f"--resume {text} cannot be split into words: {error}") from None
+    if unknown := set(re.findall(r"(?<!\$)\{\w+\}", text)) - set(PLACEHOLDERS):
+        raise ConfigError(f"--resume has {min(unknown)}: its placeholders are {', '.join(PLACEHOLDERS)}")
+    if len(words) == 1 and not re.search(r"^-|[={]", words[0]) and re.search(r"[./]", words[0]):
+        raise ConfigError(f"--resume {text} is a path: give the script's own arguments, as in {EXAMPLE}")
+    return words
+
+
+def next_arguments(text: str, folder: Path, is_restart: bool) -> tuple[str, ...]:
+    """Return what the next start of the script gets after its own arguments, and log that."""
+    words = checked_words(text)
+    only_file = "{folder}" not in text and "{step}" not in text
+    try:
+        (folder / RECORDS).mkdir(exist_ok=True)
+        newest = newest_checkpoint(folder / RECORDS, only_file)
+    except OSError as error:
+        say(f"the script starts without the arguments of --resume: {error}")
+        return ()
+    if newest is None:
+        if is_restart:
+            say("the script has no complete checkpoint, so it starts without the arguments of --resume")
+        return ()
+    arguments = resume_arguments(words, *newest)
+    inform(f"the script resumes from its newest complete checkpoint, with {shlex.join(arguments)}")
+    return tuple(arguments)

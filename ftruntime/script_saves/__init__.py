@@ -1,0 +1,1 @@
+"""Follows the checkpoints that an unchanged script writes, for ``--resume``. It imports no torch."""

@@ -1,0 +1,311 @@
+"""``fthsdp launch --resume`` names only a checkpoint that the script has written to its end."""
+
+import json
+import multiprocessing
+import os
+import pickle
+import shutil
+import signal
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from click.testing import CliRunner
+
+from fthsdp.cli import main
+from ftruntime import resume_check, step_count
+from ftruntime.launch._resume import RECORDS, next_arguments
+from ftruntime.launch.command import launch
+from tests.processes import Processes, free_port_pair
+
+
+def kill():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Kills:
+    """Kills the process that pickles it."""
+
+    def __reduce__(self):
+        kill()
+
+
+class Script:
+    """Takes the place of a script in a rank whose saves are recorded."""
+
+    def __init__(self, rank):
+        self.rank, self.model = rank, torch.nn.Linear(4, 4)
+        self.optimizer = torch.optim.Adam(self.model.parameters())
+        self.steps = 0
+
+    def step(self):
+        self.model(torch.ones(4)).sum().backward()
+        self.optimizer.step()
+        self.steps += 1
+
+    def state(self, is_torn=False):
+        state = {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
+        return state | {"step": self.steps, "last": Kills() if is_torn else None}
+
+
+def numbered(script, is_torn):
+    torch.save(script.state(is_torn), f"ckpt-{script.steps}.pt")
+
+
+def in_place(script, is_torn):
+    torch.save(script.state(is_torn), "last.pt")
+
+
+def with_a_copy(script, is_torn):
+    numbered(script, False)
+    with open("last.pt", "wb") as file:
+        torch.save(script.state(is_torn), file)
+
+
+def with_the_best(script, is_torn):
+    numbered(script, is_torn)
+    script.step()
+    torch.save(script.model.state_dict(), "best.pt")
+
+
+def pickled(script, is_torn):
+    state = script.state(is_torn)
+    with open(f"state-{script.steps}.pkl", "wb") as file:
+        pickle.dump(state, file)
+
+
+def pickled_in_place(script, is_torn):
+    state = script.state(is_torn)
+    with open("state.pkl", "wb") as file:
+        pickle.dump(state, file)
+
+
+def renamed(script, is_torn):
+    torch.save(script.state(), "last.pt.tmp")
+    if is_torn:
+        kill()
+    os.replace("last.pt.tmp", "last.pt")
+
+
+def in_parts(script, is_torn, name="step-{}"):
+    (folder := Path(name.format(script.steps))).mkdir()
+    torch.save(script.model.state_dict(), folder / "model.pt")
+    torch.save(script.optimizer.state_dict(), folder / "optimizer.pt")
+    if is_torn:
+        kill()
+    (folder / "state.json").write_text("{}")
+
+
+def in_a_renamed_folder(script, is_torn):
+    in_parts(script, is_torn, "draft")
+    os.rename("draft", f"step-{script.steps}")
+
+
+def by_dcp(script, is_torn):
+    dcp.save(script.state(is_torn), checkpoint_id=f"step-{script.steps}", no_dist=True)
+
+
+def in_a_pool(script, is_torn):
+    script.pool = getattr(script, "pool", None) or ThreadPoolExecutor(1)
+    state, name = script.state(is_torn), f"ckpt-{script.steps}.pt"
+    script.step()
+    script.pool.submit(torch.save, state, name).result()
+
+
+def without_an_optimizer(script, is_torn):
+    state = {"model": script.model.state_dict(), "last": Kills() if is_torn else None}
+    torch.save(state, f"ckpt-{script.steps}.pt")
+    script.step()
+    torch.save(script.model.state_dict(), "best.pt")
+
+
+def sharded(script, is_torn):
+    if is_torn and script.rank:
+        kill()
+    Path(f"step-{script.steps}").mkdir(exist_ok=True)
+    torch.save(script.state(), f"step-{script.steps}/rank{script.rank}.pt")
+
+
+@pytest.fixture
+def life(tmp_path, monkeypatch):
+    """Return a function that runs ranks, which save after every tenth step and are killed in or after their
+    last save. It returns the next start's argument."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "run" / RECORDS).mkdir(parents=True)
+    lives = iter(range(100))
+
+    def rank(variables, save, saves, is_torn):
+        os.environ.update(variables | {step_count.VARIABLE: step_count.new_slot(0)})
+        torch.set_num_threads(1)
+        counter = step_count.StepCounter()
+        counter.open(), counter.start()
+        resume_check.record_saves(tmp_path / "run" / RECORDS, counter)
+        script = Script(int(variables["RANK"]))
+        for number in range(1, saves + 1):
+            while script.steps < 10 * number:
+                script.step()
+            save(script, is_torn and number == saves)
+        kill()
+
+    def run(save, saves, is_torn, text, ranks=1):
+        shared = {"FTHSDP_LIFE": str(next(lives)), "WORLD_SIZE": str(ranks)}
+        for position in range(ranks):
+            arguments = (shared | {"RANK": str(position)}, save, saves, is_torn)
+            process = multiprocessing.get_context("fork").Process(target=rank, args=arguments)
+            process.start(), process.join(120)
+            assert process.exitcode == -signal.SIGKILL
+        return " ".join(next_arguments(text, tmp_path / "run", True)).replace(f"{tmp_path}/", "")
+
+    torch.optim.Adam([torch.zeros(1)])  # which imports much
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("save", "text", "named"),
+    [
+        (numbered, "{file}", ["", "ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt"]),
+        (numbered, "--step={step}", ["", "", "--step=10", "--step=20"]),
+        (with_a_copy, "{file}", ["ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt", "ckpt-20.pt"]),
+        (with_the_best, "{file}", ["", "ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt"]),
+        (pickled, "{file}", ["", "", "state-10.pkl", "state-10.pkl"]),
+        (pickled_in_place, "{file}", ["", "", "", ""]),
+        (in_parts, "{folder}", ["", "", "step-10", "step-10"]),
+        (in_a_renamed_folder, "{folder}", ["", "", "step-10", "step-20"]),
+        (by_dcp, "{folder}", ["", "step-10", "step-10", "step-20"]),
+        (in_a_pool, "{file}", ["", "ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt"]),
+        (without_an_optimizer, "{file}", ["", "ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt"]),
+    ],
+)
+def test_a_kill_in_or_just_after_a_save_leaves_a_complete_checkpoint_or_none(
+    life, tmp_path, save, text, named
+):
+    found = []
+    for saves, is_torn in ((1, True), (1, False), (2, True), (2, False)):
+        for path in [*tmp_path.glob("[!r]*"), *tmp_path.glob("run/*/*")]:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        found.append(life(save, saves, is_torn, text))
+    assert found == named
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("save", [in_place, renamed])
+@pytest.mark.parametrize(("is_torn", "step"), [(True, 10), (False, 20)])
+def test_a_kill_while_the_only_checkpoint_is_replaced_leaves_the_earlier_one(life, save, is_torn, step):
+    assert life(save, 2, is_torn, "{file}") == "last.pt" and torch.load("last.pt")["step"] == step
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("saves", "is_torn", "named"), [(1, True, ""), (2, True, "10"), (2, False, "20")])
+def test_a_save_that_one_rank_has_not_begun_is_not_named(life, saves, is_torn, named):
+    assert life(sharded, saves, is_torn, "{step}", ranks=2) == named
+
+
+@pytest.mark.slow
+def test_a_checkpoint_that_was_cut_or_deleted_since_is_passed_over(life):
+    assert life(numbered, 3, False, "{file}") == "ckpt-30.pt"
+    os.truncate("ckpt-30.pt", 100)
+    assert life(numbered, 0, False, "{file}") == "ckpt-20.pt"
+    os.remove("ckpt-20.pt")
+    assert life(numbered, 0, False, "{file}") == "ckpt-10.pt"
+
+
+SCRIPT = """
+import argparse, json, os, signal
+import torch, torch.distributed as dist
+
+class Kills:
+    def __reduce__(self):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--resume"), parser.add_argument("--epochs", type=int)
+args = parser.parse_args()
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer, first = torch.optim.AdamW(model.parameters()), 0
+if args.resume:
+    state = torch.load(args.resume)
+    model.load_state_dict(state["model"]), optimizer.load_state_dict(state["optimizer"])
+    first = state["epoch"] + 1
+with open(f"starts-{dist.get_rank()}", "a") as starts:
+    print(first, file=starts)
+for epoch in range(first, args.epochs):
+    for _ in range(3):
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+    state = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch}
+    if dist.get_rank() == 0:
+        is_killed = epoch == 2 and os.environ["FTHSDP_LIFE"] == "0"
+        torch.save(state | {"last": Kills() if is_killed else None}, f"checkpoint-{epoch}.pth")
+dist.barrier()
+"""
+RESUME = "--resume=--resume {file}"
+
+
+def starts(folder):
+    return [list(map(json.loads, (folder / f"starts-{rank}").read_text().split())) for rank in range(2)]
+
+
+@pytest.mark.slow
+@pytest.mark.forks
+def test_a_script_survives_a_kill_in_a_save_and_a_new_launch_continues_it(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    with Processes(tmp_path) as job:
+        for epochs in (4, 5):
+            job.fthsdp("launch", "--nproc-per-node", 2, RESUME, "train.py", "--epochs", epochs)
+            assert job.statuses() == [0], job.output
+    assert starts(tmp_path) == [[0, 2, 4]] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.forks
+def test_the_ranks_of_several_hosts_get_the_same_checkpoint(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    line = ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={free_port_pair()}", RESUME]
+    with Processes(tmp_path, FTHSDP_TOKEN="a secret of this test") as job:
+        for node in range(2):
+            job.fthsdp("launch", *line, f"--node-rank={node}", "train.py", "--epochs", 4)
+        assert job.statuses() == [0, 0], job.output
+    assert starts(tmp_path) == [[0, 2]] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.forks
+def test_the_error_for_a_script_that_has_begun_anew_advises_the_option(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    with Processes(tmp_path) as job:
+        job.fthsdp("launch", "--nproc-per-node", 2, "train.py", "--epochs", 4)
+        assert job.statuses() == [1] and "--resume='--resume {file}'" in job.output.splitlines()[-1]
+
+
+def test_the_option_implies_one_replica_and_leaves_the_scripts_own_alone():
+    found = launch.make_context(
+        "launch", ["--ranks=2", "--resume", "-r {file}", "a.py", "--resume", "b"]
+    ).params
+    assert (found["replicas"], found["resume"], found["command"]) == (
+        1,
+        "-r {file}",
+        ("a.py", "--resume", "b"),
+    )
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        (["--resume", "-r {path}", "a.py"], "{path}"),
+        (["--resume", "-r '{file}", "a.py"], "cannot be split"),
+        (["--resume", "out/last.pt", "a.py"], "is a path"),
+        (["--replicas=2", RESUME, "a.py"], "one replica"),
+        (["--replicas=1", "a.py", "--resume", "latest"], "write --"),
+    ],
+)
+def test_a_bad_option_is_refused_before_the_start(tmp_path, monkeypatch, capfd, words, named):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    monkeypatch.setitem(sys.modules, "torch.distributed.run", None)
+    result = CliRunner().invoke(main, ["launch", "--ranks=1", *words])
+    assert result.exit_code == 2 and named in result.output + capfd.readouterr().err
