@@ -36,6 +36,7 @@ START_S: Final = 300.0  # for importing torch from a shared file system
 _LABELS: Final = {
     MEETING: "rendezvous",
     KILL: "kill during an all-reduce",
+    "every GPU": "arithmetic",
     "link for the state": "state transfer",
     "bits of ftar": "all-reduce results",
     "bits of ftar, direct": "all-reduce results, direct writes",
@@ -179,7 +180,7 @@ def _verdict(findings: list[Finding], is_remote: bool, has_gpu: bool, out: Path)
         return list(dict.fromkeys(_label(found) for found in findings if found.status == status))
 
     outcome = f"FAILED: {'; '.join(failed)}" if (failed := named("failed")) else "PASSED"
-    counts = Counter(finding.status for finding in findings)
+    counts: Counter[str] = Counter(finding.status for finding in findings)
     words = {"ok": "ok", "warning": "with a warning", "failed": "failed", "skipped": "skipped"}
     counted = ", ".join(f"{counts[status]} {word}" for status, word in words.items() if counts[status])
     yield f"{outcome}. Checks: {counted}. Details: {out}"

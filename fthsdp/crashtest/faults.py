@@ -59,6 +59,13 @@ MOST_OPERATIONS: Final = 24  # of one save, at which the sweep kills
 TRIES: Final = 20  # to draw a case that is new
 UNTIL_RESUBMITTED_S: Final = 3600.0
 _KIND_WORDS: Final = {"notice": "SIGTERM", "order": "fthsdp tell", "nan_gradient": "NaN gradient"}
+_FOLDER_WORDS: Final = {
+    "moved": "its folder is then moved",
+    "checkpoints_only": "only its checkpoints survive",
+    "begin_with": "relaunched with --begin-with",
+    "unmounted": "relaunched before its volume is mounted",
+    "url": "relaunched with a URL as its folder",
+}
 # Each takes the step. No two are equal, because a report tells its cases apart by their descriptions.
 _POINT_WORDS: Final = {
     START: "at process start in {}",
@@ -137,7 +144,7 @@ def _describe(fault: TestFault) -> str:
     detail = (
         getattr(fault, "damage", "")
         or getattr(fault, "order", "")
-        or (f"folder: {folder}" if (folder := getattr(fault, "folder", "same")) != "same" else "")
+        or _FOLDER_WORDS.get(getattr(fault, "folder", ""), "")
     )
     kind = _KIND_WORDS.get(kind_of(fault), kind_of(fault).replace("_", " "))
     step = "any step" if fault.step is None else f"step {fault.step}"

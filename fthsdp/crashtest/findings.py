@@ -45,6 +45,7 @@ _LABELS: Final = {
     Aspect.OTHER: "scheduler, buffers etc.",
     Aspect.RATES: "learning rates",
     Aspect.SUMS: "all-reduced gradients",
+    Aspect.REPLICAS: "equality of replicas",
     Aspect.OPERATOR: "status and tell commands",
 }
 _BY_NAME: Final = {name: aspect for aspect in Aspect for name in (aspect.value, aspect.label)}

@@ -414,7 +414,7 @@ class CrashTest:
         return f"passed ({counts})" if counts else "passed"
 
     def _shrunk(self, outcome: CaseOutcome, menu: Menu) -> CaseOutcome:
-        self._say(f"shrinking to the simplest case that fails like: {describe(outcome.case)}")
+        self._say(f"shrinking the failed case to a simpler one: {describe(outcome.case)}")
         tried = {outcome.case}
         while len(tried) <= SHRINK_RUNS and not outcome.run.submissions[-1].stalled:
             case = next((case for case in menu.simpler(outcome.case) if case not in tried), None)

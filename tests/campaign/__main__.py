@@ -119,7 +119,7 @@ def main(**options: Any) -> None:
     finally:
         total = campaign.total
         seconds = time.monotonic() - began_s
-        click.echo("\n".join(total.table()))
+        click.echo("\n".join([*total.table(), *total.not_tested()]))
         for kind, count in sorted(campaign.kinds.items()):
             click.echo(f"{count} cases {kind}")
         click.echo(

@@ -4,7 +4,7 @@ import json
 from collections import Counter
 from pathlib import Path
 
-from fthsdp.crashtest.faults import RETURN_POINTS, STEP_POINTS, describe, read_case
+from fthsdp.crashtest.faults import FOLDERS, RETURN_POINTS, STEP_POINTS, describe, read_case
 from fthsdp.crashtest.findings import Aspect, Finding, matches
 from fthsdp.crashtest.report import FailedCase, Report
 from fthsdp.crashtest.report_files import as_json
@@ -41,6 +41,11 @@ def test_a_test_that_compared_nothing_has_no_verdict():
 def test_allow_takes_a_row_by_its_printed_name_and_by_its_key():
     for name in ("learning rates", "rates"):
         assert matches(name, Aspect.RATES, "") and not matches(name, Aspect.OTHER, name)
+
+
+def test_each_way_to_relaunch_a_killed_job_has_words_of_its_own():
+    kill = {"kind": "job_killed", "step": 4, "point": "compute.launch"}
+    assert len({describe(read_case([kill | {"folder": folder}])) for folder in FOLDERS}) == len(FOLDERS)
 
 
 def test_each_point_of_a_random_case_has_words_of_its_own():
