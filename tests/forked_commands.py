@@ -21,6 +21,7 @@ from pathlib import Path
 from unittest import mock
 
 from emulator.rehearsal.origin import ForkedOrigin, exit_status
+from fthsdp.cli import SHADOWED
 from fthsdp.crashtest.submission import PRELOADED
 from fthsdp.crashtest.torchrun import ranks_program, run_torchrun, torchrun_arguments
 from ftruntime.launch.ranks.fork_server import Fork, ForkServer
@@ -136,7 +137,7 @@ def _run(program, variables, *streams):
     os.environ.clear()
     os.environ.update(variables)
     tempfile.tempdir = None  # the server has chosen one already
-    for name in [name for name in sys.modules if name.partition(".")[0] == "tests"]:
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("tests", *SHADOWED)]:
         del sys.modules[name]  # or a job would take these files for its script's, and store their digests
     sys.path[:0] = map(os.path.abspath, _paths(variables))
     arguments = torchrun_arguments((), program)

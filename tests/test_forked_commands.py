@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.forks]
 IS_FORK = "import sys; print('torch' in sys.modules)"
 SHOWS = """
 import json, os, sys, beside, listed
-own = sorted(name for name in sys.modules if name.startswith(("tests", "beside")))
+own = sorted(name for name in sys.modules if name.startswith(("tests", "emulator", "beside")))
 print(json.dumps([__name__, sys.argv, os.getcwd(), dict(os.environ), input(), own, "torch" in sys.modules]))
 sys.exit("the end")
 """
