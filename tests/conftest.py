@@ -76,11 +76,11 @@ def _show_gpus():
 
 
 def pytest_configure(config):
-    """Tests marked ``slow`` run when asked for: by ``-m``, ``-k`` or ``--last-failed``, or by their path."""
+    """Tests marked ``slow`` or ``gate`` run only if ``-m``, ``-k``, ``--last-failed`` or a path asks."""
     option = config.option
     asked = option.markexpr or option.keyword or config.getoption("lf", default=False)
     if not asked and _is_whole_suite(config):
-        option.markexpr = "not slow"
+        option.markexpr = "not slow and not gate"
     if config.getoption("record_cpu", default=False):
         config.pluginmanager.register(CpuRecorder())
     if all(
@@ -165,7 +165,9 @@ def pytest_itemcollected(item):
 def pytest_collection_modifyitems(config, items):
     """Mark the gate's tests before ``-m`` selects. With pytest-xdist, what takes long then comes first."""
     seconds = recorded()
-    for item in gate.chosen([item for item in items if item.get_closest_marker("slow")], seconds):
+    slow = [item for item in items if item.get_closest_marker("slow")]
+    quick = [item for item in items if not item.get_closest_marker("slow")]
+    for item in (*gate.chosen(slow, seconds), *gate.taken_from_readme(quick, seconds)):
         item.add_marker("gate")
     yield
     if workers := getattr(config, "workerinput", {}).get("workercount"):

@@ -1,4 +1,5 @@
-"""Chooses the slow tests that ``.ci/run`` runs: those that ``gate.toml`` names, and the cheap ones."""
+"""Chooses the tests that ``.ci/run`` runs after the README's: the slow ones that ``gate.toml`` names or that
+are cheap, and the dearest quick ones."""
 
 from __future__ import annotations
 
@@ -6,7 +7,7 @@ import tomllib
 from collections import defaultdict
 from pathlib import Path
 
-from tests.order import function_of
+from tests.order import LONG_S, function_of
 
 TABLE = tomllib.loads(Path(__file__).with_name("gate.toml").read_text(encoding="utf-8"))
 NAMED = (*TABLE["always"], *TABLE["catches"])
@@ -42,6 +43,11 @@ def chosen(slow_items, seconds):
         return function not in seconds or (function in cheap and not dear & _shared_fixtures(item))
 
     return list(filter(is_chosen, slow_items))
+
+
+def taken_from_readme(quick_items, seconds):
+    """Return those of ``quick_items`` that take too long for a newcomer's first run of the tests."""
+    return [item for item in quick_items if seconds.get(function_of(item.nodeid), 0.0) >= LONG_S]
 
 
 def _shared_fixtures(item):

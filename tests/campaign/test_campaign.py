@@ -43,9 +43,20 @@ def test_drawn_job_equals_the_plain_loop_under_faults(trial_of, seed, recipe):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replicas", [1, 2])
-@pytest.mark.parametrize("numerics", ["exact", "bfloat16"])
-@pytest.mark.parametrize("layout", ["copies", "fsdp"])
+# The first four have each pair of values. They are those that tests/gpu/test_kill.py leaves to the night.
+@pytest.mark.parametrize(
+    ("layout", "numerics", "replicas"),
+    [
+        ("copies", "exact", 2),
+        ("copies", "bfloat16", 1),
+        ("fsdp", "exact", 1),
+        ("fsdp", "bfloat16", 2),
+        pytest.param("copies", "exact", 1, marks=pytest.mark.nightly),
+        pytest.param("copies", "bfloat16", 2, marks=pytest.mark.nightly),
+        pytest.param("fsdp", "exact", 2, marks=pytest.mark.nightly),
+        pytest.param("fsdp", "bfloat16", 1, marks=pytest.mark.nightly),
+    ],
+)
 @pytest.mark.newest
 def test_a_job_on_mock_gpus_trains_the_same_through_a_crash(trial_of, layout, numerics, replicas):
     trial = trial_of(Recipe(cluster="gpu", layout=layout, numerics=numerics, replicas=replicas))

@@ -71,9 +71,20 @@ def test_a_job_of_small_buckets_trains_like_the_plain_loop(program, tmp_path):
     check_job(program, tmp_path, "plain", "float32", "small", replicas=2)
 
 
-@pytest.mark.parametrize("replicas", [1, 2])
-@pytest.mark.parametrize("dtype", TOLERANCES)
-@pytest.mark.parametrize("layout", ["plain", "fsdp"])
+# The first four have each pair of values.
+@pytest.mark.parametrize(
+    ("layout", "dtype", "replicas"),
+    [
+        ("plain", "float32", 1),
+        ("plain", "bfloat16", 2),
+        ("fsdp", "float32", 2),
+        ("fsdp", "bfloat16", 1),
+        pytest.param("plain", "float32", 2, marks=pytest.mark.nightly),
+        pytest.param("plain", "bfloat16", 1, marks=pytest.mark.nightly),
+        pytest.param("fsdp", "float32", 1, marks=pytest.mark.nightly),
+        pytest.param("fsdp", "bfloat16", 2, marks=pytest.mark.nightly),
+    ],
+)
 @pytest.mark.newest
 def test_a_job_of_real_buckets_trains_like_the_plain_loop(program, tmp_path, layout, dtype, replicas):
     check_job(program, tmp_path, layout, dtype, "real", replicas)

@@ -5,6 +5,7 @@ Each row replaces some parts of ``SCRIPT``. The first start is interrupted after
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import textwrap
@@ -177,10 +178,15 @@ def saved_step(ended):
     return re.findall(r"step (\d+) is saved", ended.output)[-1]
 
 
-@pytest.mark.parametrize(
-    ("name", "interruption", "main"),
-    [(name, end, main) for name, end in REQUEUES for main in (["Hydra"] if "Hydra" in name else MAINS)],
-)
+def requeues_under_mains():
+    """Give each script one of the ``MAINS`` in turn, and ``plain`` all. The other pairs run nightly."""
+    for (name, end), turn in zip(REQUEUES, itertools.cycle(MAINS)):
+        for main in ["Hydra"] if "Hydra" in name else MAINS:
+            is_taken = main == turn or name == "plain" or "Hydra" in name
+            yield pytest.param(name, end, main, marks=[] if is_taken else pytest.mark.nightly)
+
+
+@pytest.mark.parametrize(("name", "interruption", "main"), list(requeues_under_mains()))
 def test_a_script_with_one_trainer_continues(python, tmp_path, name, interruption, main):
     write(tmp_path, **ONE_TRAINER[name] | {"around": MAINS[main]}, interruption=interruption)
     first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5", WANDB_RUN_ID="a", DATA_DIR="node1")
