@@ -30,6 +30,8 @@ from ftruntime.protocol.store import View
 from ftruntime.stores import DurableRegister, history_of
 
 HERE = Path(__file__).parent
+# A launcher preloads transformers for each kind of job, if the script has one kind that imports it.
+forks_with_transformers = pytest.mark.forks("fthsdp.huggingface", "transformers.trainer")
 SAID = json.loads((HERE / "stored.json").read_text(encoding="utf-8"))
 
 
@@ -40,6 +42,13 @@ def stored(tmp_path_factory):
     with tarfile.open(HERE / "stored.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
+
+
+def one_in_new_interpreters(kinds, exception):
+    """Return ``kinds`` as parameters. A fork would hide a fault of the imports or of the exit, so one job of
+    each release, which the gate does not run, does without."""
+    assert exception in kinds
+    return [pytest.param(kind, marks=[pytest.mark.new_interpreters] * (kind == exception)) for kind in kinds]
 
 
 def said(*words, status=0):
@@ -132,7 +141,9 @@ def test_a_stored_conformance_report_can_be_compared(stored):
 
 
 @pytest.mark.slow
-def test_a_stored_job_continues_from_its_last_state(stored, tmp_path):
+@pytest.mark.parametrize("start", one_in_new_interpreters(["forks", "new"], "new"))
+@pytest.mark.forks
+def test_a_stored_job_continues_from_its_last_state(stored, tmp_path, start):
     """From its folder alone: store, checkpoint, lives. The checker judges old and new journals as one."""
     folder = shutil.copytree(stored / "job", tmp_path / "job")
     shape = ["--replicas", "2", "--ranks", "2", "--folder", str(folder)]

@@ -22,7 +22,7 @@ from tests.released.store_2782de28 import (
     slurm,
     updates,
 )
-from tests.released.test_stored import said
+from tests.released.test_stored import forks_with_transformers, one_in_new_interpreters, said
 from tests.released.test_stored_4eab3f2 import HERE, read_json
 
 REPORTED = read_json(HERE / "stored-2782de28.json")
@@ -96,7 +96,8 @@ def test_stored_emulations_replay_to_the_same_traces(stored, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", COMMANDS)
+@pytest.mark.parametrize("kind", one_in_new_interpreters(COMMANDS, "rollback"))
+@forks_with_transformers
 def test_a_stored_job_continues_from_its_last_step(stored, tmp_path, kind):
     folder = shutil.copytree(stored / kind, tmp_path / kind)
     if kind == "huggingface":
@@ -110,6 +111,7 @@ def test_a_stored_job_continues_from_its_last_step(stored, tmp_path, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["unlisted", "undone", "rollback"])
+@forks_with_transformers
 def test_a_stored_job_that_has_lost_its_store_continues_from_the_same_step(stored, tmp_path, kind):
     folder = shutil.copytree(stored / kind, tmp_path / kind)
     shutil.rmtree(folder / "run/store")

@@ -14,7 +14,7 @@ from fthsdp.validate.answer import Answer
 from fthsdp.validate.job_file import read_job
 from ftruntime.checkpoints import PlainShelf, manifest, newest
 from tests.released.store_4eab3f2 import ALL_STEPS, LAUNCH_OPTIONS, STORED_STEPS, launch
-from tests.released.test_stored import said
+from tests.released.test_stored import one_in_new_interpreters, said
 
 HERE = Path(__file__).parent
 
@@ -57,7 +57,8 @@ def test_the_checkpoint_of_a_stored_rehearsal_is_read(stored):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", LAUNCH_OPTIONS)
+@pytest.mark.parametrize("kind", one_in_new_interpreters(LAUNCH_OPTIONS, "indexed"))
+@pytest.mark.forks
 def test_a_stored_job_continues_to_the_result_of_an_uninterrupted_run(stored, tmp_path, kind):
     folder = shutil.copytree(stored / kind, tmp_path / kind)
     for file in folder.glob("ranks-*.txt"):

@@ -13,7 +13,7 @@ from ftruntime.checkpoints.catalogue import read_seal
 from ftruntime.checkpoints.runs import read_run
 from ftruntime.launch.nodes.host_records import HostRecords
 from tests.released.store_57def889 import ALL_STEPS, HOSTS, RANKS, crash_test, launch
-from tests.released.test_stored import said
+from tests.released.test_stored import one_in_new_interpreters, said
 from tests.released.test_stored_4eab3f2 import HERE, read_json
 
 REPORTED = read_json(HERE / "stored-57def889.json")
@@ -82,7 +82,8 @@ def test_stored_emulations_replay_to_the_same_traces(stored, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", RANKS)
+@pytest.mark.parametrize("kind", one_in_new_interpreters(RANKS, "mixture"))
+@pytest.mark.forks
 def test_a_stored_job_continues_as_its_release_continued_it(stored, tmp_path, kind):
     folder = shutil.copytree(stored / kind, tmp_path / kind)
     launch(tmp_path, kind, ALL_STEPS)

@@ -24,6 +24,7 @@ from tests.released import store_5e69d88e as store
 from tests.released import training_5e69d88e as script
 from tests.released import training_e153df53 as train
 from tests.released.store_2782de28 import status
+from tests.released.test_stored import forks_with_transformers
 from tests.released.test_stored_4eab3f2 import read_json
 from tests.released.test_stored_e153df53 import (
     REPORTED,
@@ -34,7 +35,7 @@ from tests.released.test_stored_e153df53 import (
 )
 
 RELEASE = "5e69d88e"
-RELEASES = (RELEASE, "843abcd9")
+RELEASES = (RELEASE, "843abcd9", "4c5e04eb")
 REPLICAS = RANKS = 2  # of the job "weighted"
 STORED_STEP = REPORTED[RELEASE]["weighted"]["step"]
 NOTES = {
@@ -75,6 +76,7 @@ def test_a_stored_stream_keeps_its_seeds_and_the_states_of_its_generators(stored
 @pytest.mark.slow
 @pytest.mark.parametrize("disk", ["kept", "empty"])
 @pytest.mark.parametrize("release", RELEASES)
+@forks_with_transformers
 def test_a_relaunched_job_keeps_its_failures_ledgers_and_protected_checkpoint(request, release, disk):
     folder = unpack_where_stored(release, request) / "relaunched"
     ledgers = read_ledgers(folder / "run/lives").after
@@ -123,6 +125,7 @@ def await_steps(job, replica):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("second_replica", ["late", "killed"])
+@forks_with_transformers
 def test_replicas_are_admitted_although_their_gradients_have_changed(tmp_path, second_replica):
     folder = unpack(RELEASE, tmp_path) / "weighted"
     shutil.copy(train.__file__, folder / "train.py")

@@ -9,7 +9,7 @@ import pytest
 
 from conformance.checker import LogReader
 from tests.released.store_ba86b44e import ALL_STEPS, RANKS, launch
-from tests.released.test_stored import said
+from tests.released.test_stored import forks_with_transformers, one_in_new_interpreters, said
 from tests.released.test_stored_4eab3f2 import HERE, read_json
 
 REPORTED = read_json(HERE / "stored-ba86b44e.json")
@@ -41,7 +41,8 @@ def test_stored_checkpoints_are_listed_in_the_same_states_and_are_intact(stored,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", RANKS)
+@pytest.mark.parametrize("kind", one_in_new_interpreters(RANKS, "phases"))
+@forks_with_transformers
 def test_a_stored_job_continues_as_its_release_continued_it(stored, tmp_path, kind):
     if kind == "huggingface":
         pytest.importorskip("transformers")

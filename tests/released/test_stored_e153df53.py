@@ -19,8 +19,8 @@ from ftruntime.checkpoints.jobs import job_notes, note_job
 from ftruntime.checkpoints.runs import read_run, write_run
 from ftruntime.protocol.proof import Result
 from tests.checkpoints.s3 import needs_s3
+from tests.released import store_4c5e04eb, store_5e69d88e, store_843abcd9
 from tests.released import store_4d971896 as added
-from tests.released import store_5e69d88e, store_843abcd9
 from tests.released import training_e153df53 as script
 from tests.released.store_2782de28 import updates
 from tests.released.store_e153df53 import (
@@ -32,13 +32,14 @@ from tests.released.store_e153df53 import (
     finish,
     places_in,
 )
-from tests.released.test_stored import said
+from tests.released.test_stored import forks_with_transformers, one_in_new_interpreters, said
 from tests.released.test_stored_4eab3f2 import HERE, read_json
 
 ROOTS = {
     "4d971896": added.STORED_ROOT,
     "5e69d88e": store_5e69d88e.STORED_ROOT,
     "843abcd9": store_843abcd9.STORED_ROOT,
+    "4c5e04eb": store_4c5e04eb.STORED_ROOT,
 }
 REPORTED = {release: read_json(HERE / f"stored-{release}.json") for release in ("e153df53", *ROOTS)}
 SWEEPS = ("sweep", "penalties")
@@ -162,8 +163,8 @@ def test_job_notes_are_read_with_all_their_values_and_keep_a_format_from_3_on(re
         then, now = read_json(file), read_json(tmp_path / file.name)
         assert_contains(now["value"], then["value"])
         assert now["format"] == max(3, then["format"])
-    formats = {"e153df53": {2}, "4d971896": {3}, "5e69d88e": {3, 4, 5}, "843abcd9": {3, 4, 5}}
-    assert {read_json(file)["format"] for file in files} == formats[release]
+    formats = {"e153df53": {2}, "4d971896": {3}}.get(release, {3, 4, 5})
+    assert {read_json(file)["format"] for file in files} == formats
 
 
 @pytest.mark.parametrize(
@@ -208,7 +209,8 @@ def test_stored_histories_are_read_with_all_their_values(stored):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", COMMANDS)
+@pytest.mark.parametrize("kind", one_in_new_interpreters(COMMANDS, "rollback"))
+@forks_with_transformers
 def test_a_stored_job_continues_from_its_last_step(release, tmp_path, kind):
     folder = unpack(release, tmp_path) / kind
     assert_continues(release, folder)
@@ -220,6 +222,7 @@ def test_a_stored_job_continues_from_its_last_step(release, tmp_path, kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["unlisted", "rollback"])
+@forks_with_transformers
 def test_a_stored_job_that_has_lost_its_store_continues_from_the_same_step(release, tmp_path, kind):
     folder = unpack(release, tmp_path) / kind
     shutil.rmtree(folder / "run/store")
@@ -229,6 +232,7 @@ def test_a_stored_job_that_has_lost_its_store_continues_from_the_same_step(relea
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["drawing", "decorated", "penalties"])
 @with_added_jobs
+@forks_with_transformers
 def test_a_stored_job_with_random_draws_or_a_trial_step_continues(release, tmp_path, capfd, kind):
     assert_continues(release, unpack(release, tmp_path) / kind, added.finish)
     assert "has not tested whose job" not in capfd.readouterr().err  # as when a trial step cannot be read
@@ -236,6 +240,7 @@ def test_a_stored_job_with_random_draws_or_a_trial_step_continues(release, tmp_p
 
 @pytest.mark.slow
 @with_added_jobs
+@forks_with_transformers
 def test_a_stored_hugging_face_job_keeps_the_log_of_its_earlier_steps(release, tmp_path):
     folder = unpack(release, tmp_path) / "logging"
     assert_continues(release, folder, added.finish)
@@ -247,6 +252,7 @@ def test_a_stored_hugging_face_job_keeps_the_log_of_its_earlier_steps(release, t
 @pytest.mark.slow
 @pytest.mark.parametrize("disk", ["kept", "empty"])
 @with_added_jobs
+@forks_with_transformers
 def test_a_launcher_continues_a_stored_job_from_its_bucket(release, request, disk):
     folder = unpack_where_stored(release, request) / "bucket"
     if disk == "empty":

@@ -27,6 +27,7 @@ SURFACES = {
         ("4d971896", "surface-4d971896.json"),
         ("5e69d88e", "surface-5e69d88e.json"),
         ("843abcd9", "surface-843abcd9.json"),
+        ("4c5e04eb", "surface-4c5e04eb.json"),
     )
 }
 RELEASED = SURFACES["033fc3d"]
