@@ -77,6 +77,7 @@ def results(site):
         pytest.param("fthsdp.job_size(); train(task)", 2, (0, 0), id="2782de28: one program"),
     ],
 )
+@pytest.mark.forks
 def test_the_tasks_of_srun_form_a_replica_only_if_they_are_one_program(site, main, ranks, penalties):
     words = command(site, main)
     for task in "01":
@@ -99,6 +100,7 @@ def test_a_script_in_an_interactive_shell_of_srun_trains_alone_as_on_57def889(si
     assert results(site) == [[1, 0, plain_loop(0)]]
 
 
+@pytest.mark.forks
 def test_a_requeued_sweep_is_right_as_on_57def889_and_resumes_as_on_2782de28(site):
     main = """
 for penalty in (0, 1, 2):
@@ -111,6 +113,7 @@ for penalty in (0, 1, 2):
     assert results(site) == [[1, first, plain_loop(penalty)] for penalty, first in enumerate((0, 4, 0))]
 
 
+@pytest.mark.forks
 def test_data_without_a_seed_trains_as_on_57def889_and_gets_a_warning(site):
     _, script = command(site, "train(os.environ['FTHSDP_REPLICA'], rows=torch.randn(64, 1))")
     site.start(*FTHSDP, "launch", "--replicas=2", "--", script)
@@ -119,6 +122,7 @@ def test_data_without_a_seed_trains_as_on_57def889_and_gets_a_warning(site):
     assert one[2] == other[2] != 0
 
 
+@pytest.mark.forks
 def test_a_bare_line_has_two_replicas_as_on_2782de28_even_if_no_import_shows_its_trainer(site):
     command(site, "train(os.environ['FTHSDP_REPLICA'])")
     (site.folder / "main.py").write_text("import importlib\nimportlib.import_module('train')")
