@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +29,27 @@ def checked_words(text: str) -> list[str]:
     if len(words) == 1 and not re.search(r"^-|[={]", words[0]) and re.search(r"[./]", words[0]):
         raise ConfigError(f"--resume {text} is a path: give the script's own arguments, as in {EXAMPLE}")
     return words
+
+
+def begin_launch(command: Sequence[str], folder: Path, has_run: bool) -> None:
+    """Note the script's ``command`` beside the records, and warn if they may not be of this training. A
+    launcher whose nodes run the script has no command. Raises OSError."""
+    records, line = folder / RECORDS, shlex.join(command)
+    if has_run and not records.exists():
+        say(
+            f"the earlier launch in {folder} had no --resume, so its checkpoints are not known. Unless the "
+            "script's own arguments name one, it begins anew and may overwrite them"
+        )
+    records.mkdir(exist_ok=True)
+    if not line:
+        return
+    noted = records / "command"
+    if noted.exists() and (earlier := os.fsdecode(noted.read_bytes())) != line:
+        say(
+            f"the command was `{earlier}` and is `{line}`, but --resume names the earlier one's checkpoints: "
+            "for a new experiment, give another --folder"
+        )
+    noted.write_bytes(os.fsencode(line))
 
 
 def next_arguments(text: str, folder: Path, is_restart: bool) -> tuple[str, ...]:

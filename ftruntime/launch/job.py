@@ -48,7 +48,7 @@ from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_ad
 from ftruntime.wire.ends import family
 
 from ._continuity import Continuity
-from ._resume import RECORDS, checked_words, next_arguments
+from ._resume import RECORDS, begin_launch, checked_words, next_arguments
 from ._terms import Term
 from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
@@ -137,6 +137,8 @@ class LaunchedJob:
         self._is_superseded = self._has_joined = self._has_said_quorum = False
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
+            if options.resume:
+                begin_launch(options.command, folder, has_run=(folder / "lives").exists())
             begin_with = self._open_folder(external)
             on_error.pop_all()
         key = checked_token(self._token)

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 from fthsdp.cli import main
 from ftruntime import resume_check, step_count
-from ftruntime.launch._resume import RECORDS, next_arguments
+from ftruntime.launch._resume import RECORDS, begin_launch, next_arguments
 from ftruntime.launch.command import launch
 from tests.processes import Processes, free_port_pair
 
@@ -280,6 +280,18 @@ def test_the_error_for_a_script_that_has_begun_anew_advises_the_option(tmp_path)
     with Processes(tmp_path) as job:
         job.fthsdp("launch", "--nproc-per-node", 2, "train.py", "--epochs", 4)
         assert job.statuses() == [1] and "--resume='--resume {file}'" in job.output.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "has_run", "said"),
+    [("", False, ""), ("a.py --lr 1", True, ""), ("a.py --lr 2", True, "--folder"), ("", True, "overwrite")],
+)
+def test_a_launch_warns_if_the_folders_records_may_not_be_its_own(tmp_path, capsys, earlier, has_run, said):
+    if earlier:
+        begin_launch(earlier.split(), tmp_path, has_run=False)
+    begin_launch(["a.py", "--lr", "1"], tmp_path, has_run)
+    printed = capsys.readouterr().err
+    assert said in printed and bool(printed) == bool(said)
 
 
 def test_the_option_implies_one_replica_and_leaves_the_scripts_own_alone():

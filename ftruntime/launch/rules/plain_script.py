@@ -15,7 +15,8 @@ from .life_end import Cause, Ended, LifeEnd
 
 REMEDY: Final = "give --max-restarts to restart it anyway"
 TO_RESUME: Final = (
-    "if it needs arguments for that, give fthsdp launch --resume='--resume {file}' or the like; "
+    "if it needs arguments for that, launch it again with its newest checkpoint in its own arguments, and "
+    "for later restarts give fthsdp launch --resume='--resume {file}' or the like; "
     "--max-restarts restarts it anyway, and may overwrite its checkpoints"
 )
 
