@@ -161,6 +161,13 @@ def test_a_sampler_whose_shares_are_not_confirmed_is_taken_as_it_is(epochs_of, k
     assert [epochs[0] for epochs in epochs_of(kind)] == [list(kind(ROWS, 2, rank)) for rank in range(2)]
 
 
+def test_the_shares_of_a_dry_runs_few_script_ranks_suffice(monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    found = [_shares_of(DataLoader(ROWS, 2, sampler=ByLength(ROWS, 4, rank))) for rank in (0, 1)]
+    monkeypatch.setattr(_sampler_shares, "distinct", lambda own: [Held(one.listed, 0, 2) for one in found])
+    assert sorted(_sampler_shares.confirmed(found[0])) == list(ROWS)
+
+
 def test_a_single_rank_keeps_the_share_that_it_asks_for():
     assert _shares_of(loader_of(ByLength, 0)) is None
 

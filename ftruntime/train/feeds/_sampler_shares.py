@@ -123,15 +123,17 @@ def all_shares(sampler: Any, dataset: Any, batch: int) -> AllShares | None:
 
 
 def confirmed(joined: AllShares | None) -> AllShares | None:
-    """Return ``joined`` if each of its shares is what some rank's sampler lists. All ranks must call it.
+    """Return ``joined`` if the ranks list different shares, as it does. All ranks must call it.
 
     Each rank has rebuilt one other share. The job then compares the ranks' whole first epochs.
     """
     held = [one.value for one in distinct(None if joined is None else joined.listed)]
-    every = sorted(one for one in held if one is not None)
-    if [(one.share, one.shares) for one in every] != [(share, len(held)) for share in range(len(held))]:
+    # In a dry run only some ranks run the script, so not every share need be there.
+    present = {one.share: one for one in held if one is not None}
+    if not 1 < len(present) == len(held) or len({one.shares for one in present.values()}) > 1:
         return None
-    return joined if all(every[at - 1].following == one.own for at, one in enumerate(every)) else None
+    pairs = ((one, present.get((share + 1) % one.shares)) for share, one in present.items())
+    return joined if all(after is None or one.following == after.own for one, after in pairs) else None
 
 
 def set_epoch(sampler: Any, epoch: int) -> None:
