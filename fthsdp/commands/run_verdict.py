@@ -256,7 +256,7 @@ def conclude(
     notes = [f"problem: {line}" for line in (*problems, *checked.problems, *checked.violations)]
     if fit.fits:
         rows.append(("GPU memory", "fits", "; ".join([f"needs {fit.need} per GPU", *fit.doubts])))
-    elif fit.fits is False or (reports and checked.result):
+    elif reports:
         notes.append(f"GPU memory: {fit.line}")
     notes += [*(_missed(rehearsal) if checked.result else ()), *answer]
     if reports:
