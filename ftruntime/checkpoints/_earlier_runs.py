@@ -77,6 +77,8 @@ def keep_finished(folder: Path, step: Step, lineage: Lineage, head: Head | None)
     def keep() -> bool:
         if head and step == head.until != head.goal and read_note(folder / STOPPED, int) != step:
             return False
+        if head and 0 < head.goal < step:  # a requeued batch script has repeated an earlier stage
+            return False
         found = list(folder.glob(f"{name_of(step, lineage, '')}*"))
         if step and not found and lineage.startswith(folder.name):  # this run had nothing left to train
             found = [path for path in earlier_checkpoints(folder) if step_in(path) == step]

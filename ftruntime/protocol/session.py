@@ -359,13 +359,14 @@ class Session:
 
     def _with_own_end(self, head: Head, out: list[Effect]) -> Head:
         """Return ``head`` with ``until`` lowered to this process's last step, if the job is stopped and this
-        process may reconfigure it. A process without a last step trains until its data ends."""
+        process may reconfigure it. A job that has reached that step then trains no other. A process without a
+        last step trains until its data ends."""
         is_alone = not any(m.replica != self._replica and head.current(m) for m in self.client.members.leased)
         may_change = is_alone and self._config.replaces == identity(head) and head.steering.goal is None
         ledger, ends = head.plan.base.ledger, self._config.stream_ends
         has_data = len(ends) == len(ledger) and not exhausted(ledger, ends)  # other streams begin a new run
         is_lifted = head.until and not self._until and has_data
-        if not (may_change and (is_lifted or head.end.step < self._until < head.until)):
+        if not (may_change and (is_lifted or 0 < self._until < head.until)):
             return head
         until = self._until or "the end of its data"
         out.append(Note("until", head.round, f"the job changes until from {head.until} to {until}"))

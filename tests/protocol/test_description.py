@@ -65,8 +65,10 @@ def test_a_stateless_replica_does_not_claim_the_initial_state():
     assert [call.record.held.lineage for call in calls if isinstance(call, store.Put)] == [NO_STATE]
 
 
-@pytest.mark.parametrize(("others", "until", "expected"), [((), 5, 5), ((life(1),), 5, 9), ((), 2, 9)])
-def test_a_lower_until_applies_if_the_job_is_stopped_and_not_past_it(others, until, expected):
+@pytest.mark.parametrize(
+    ("others", "until", "expected"), [((), 5, 5), ((life(1),), 5, 9), ((), 2, 2), ((), 1, 1)]
+)
+def test_a_lower_until_applies_if_the_job_is_stopped(others, until, expected):
     head = replace(HEAD, until=9)
     rank = Rank(replace(JOB, replaces=identity(head)), 0, 0, "new", attempt=1)
     (read,) = (e for e in rank.step(events.Started(until), 0.0) if isinstance(e, StoreCall))

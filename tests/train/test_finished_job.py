@@ -1,7 +1,9 @@
 """A finished job refuses other rates, warns of other differences, and may be repeated or extended."""
 
 import atexit
+import os
 import shutil
+import signal
 import sys
 import time
 from functools import partial
@@ -12,6 +14,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR
 from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, Trainer
+from ftruntime.checkpoints.catalogue import recorded, step_in
 from ftruntime.launch.job import LaunchedJob, Options
 from tests.forked_jobs import Forked, run_job
 
@@ -93,6 +96,76 @@ def test_a_job_that_stops_itself_again_is_told_if_it_differs(rate, warnings, fin
     finish(stops=True)
     train(stops=True, rate=rate)
     assert capfd.readouterr().err.count("the earlier launch's") == warnings
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [({"until": 2}, {"until": 3}), ({"until": None, "epochs": 1}, {"until": None, "epochs": 2})],
+)
+def test_an_earlier_stage_with_another_rate_trains_nothing_and_says_so(first, second, finish, capfd):
+    assert finish(**second, rate=0.01) == train(**first)
+    assert capfd.readouterr().err.count(WARNING) == 1
+
+
+def count_updates(folder, until, replicas=1, rate=1.0, ends=None, has_schedule=False, **options):
+    """Return the updates in the exported model. ``ends`` is a signal that the job gets in its step 4."""
+
+    def main():
+        atexit._clear()
+        model = torch.nn.ParameterDict({"updates": torch.zeros(1)})
+        optimizer = torch.optim.SGD(model.parameters(), rate)
+        scheduler = CosineAnnealingLR(optimizer, until, eta_min=rate) if has_schedule else None
+        job = Trainer(model, optimizer, DataLoader(range(999)), scheduler=scheduler, **options)
+        for step in job.steps(until):
+            if step.number >= 4 and ends:
+                while ends == signal.SIGKILL and not recorded(folder / "checkpoints"):
+                    time.sleep(0.05)
+                os.kill(os.getppid() if ends == signal.SIGTERM else os.getpid(), ends)
+                time.sleep(0.1)
+            for _ in step:
+                step.backward(-model["updates"].sum() / rate)
+        if job.is_main:
+            (folder / "model").write_text(str(round(model["updates"].item())))
+
+    (folder / "model").unlink(missing_ok=True)
+    given = Options((__file__,), replicas, folder=folder, tries=1, rest=0.0)
+    succeeded = LaunchedJob(given, partial(Forked, main)).run()
+    assert succeeded or ends
+    return (
+        max(map(step_in, recorded(folder / "checkpoints"))) if ends else int((folder / "model").read_text())
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"replicas": 3, "batch": "constant"}, {"has_schedule": True}],
+    ids=["one replica", "three replicas", "a schedule that ends at until"],
+)
+def test_a_stopped_job_whose_until_is_its_saved_step_trains_nothing(options, tmp_path):
+    saved = count_updates(tmp_path, 500, ends=signal.SIGTERM, **options)
+    assert count_updates(tmp_path, saved, **options) == count_updates(tmp_path, saved, **options) == saved
+    assert count_updates(tmp_path, saved + 2, **options) == saved + 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("save_last", [True, False])
+def test_a_killed_job_whose_until_is_its_saved_step_goes_back_to_that(save_last, tmp_path):
+    saved = count_updates(tmp_path, 500, ends=signal.SIGKILL, save_every=3, save_last=save_last)
+    assert count_updates(tmp_path, 3, save_every=3, save_last=save_last) == 3 == saved
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rate", [1.0, 0.5])
+def test_a_script_of_two_stages_is_requeued_in_the_second(rate, tmp_path, capfd):
+    assert count_updates(tmp_path, 2) == 2
+    saved = count_updates(tmp_path, 40, rate=rate, ends=signal.SIGTERM)
+    for reached in (saved, 40):
+        kept = set(tmp_path.rglob("keep-*"))
+        capfd.readouterr()
+        assert count_updates(tmp_path, 2) == reached
+        assert capfd.readouterr().err.count(WARNING) == 1 and set(tmp_path.rglob("keep-*")) == kept
+        assert count_updates(tmp_path, 40, rate=rate) == 40
 
 
 @pytest.mark.slow

@@ -132,19 +132,23 @@ class FinishedJob:
 
     def begin_loop(self, config: JobConfig, until: int) -> None:
         """Warn or raise MisfitError if no step is left, and then make the writes that were put off."""
-        head = self._resumption.found.head
-        if until and head is not None and self._resumption.joins:  # it cannot be lowered to a step behind
-            until = max(until, head.goal)
+        head, _, is_running, *_ = self._resumption.found
+        if until and head and self._resumption.joins and (is_running or head.steering.goal is not None):
+            until = max(until, head.goal)  # only a stopped job takes a lower one
         if self._step and (0 < until <= self._step or exhausted(self.ledger, config.stream_ends)):
             earlier = at_first_rank(self._me.position, self._earlier)
-            if earlier and (changes := rate_changes(earlier, self._own, self._schedulers)):
+            # A requeued batch script repeats its earlier stages, which end sooner.
+            has_less_data = earlier is not None and earlier.config.stream_ends != config.stream_ends
+            is_past_end = 0 < until < self._step or (until != self._step and has_less_data)
+            changes = rate_changes(earlier, self._own, self._schedulers) if earlier else []
+            if changes and not is_past_end and self._is_second_experiment():
                 why = (
                     f"the job has ended at step {self._step}, so changing {listed(changes)} would train "
                     f"nothing: {self._remedy()}"
                 )
                 write_failure(FailureRecord(self._step, _JOB_FINISHED, why))
                 raise MisfitError(why)
-            self._warn(earlier)
+            self._warn(earlier, until=until)
         try:
             with self._in_initial_state(config):
                 while self._put_off:
@@ -152,6 +156,18 @@ class FinishedJob:
         except (ConfigError, BadCheckpoint) as error:  # in the loop it would be final, and storage may return
             say_error(str(error))
             raise SystemExit(BAD_INPUT) from None
+
+    def _is_second_experiment(self) -> bool:
+        """Whether the job has finished at this start's last step. If ``until`` is lowered to the step of an
+        unfinished job, a schedule often changes with it, and that launch may be repeated."""
+        head, last = self._resumption.found.head, self._resumption.predecessor
+        if not self._resumption.continues:
+            return True
+        if head is not None and not 0 < head.goal <= self._step:
+            return False
+        return last is None or bool(
+            rate_changes(last, self._own, self._schedulers) or differences(last, self._own)
+        )
 
     @contextlib.contextmanager
     def _in_initial_state(self, config: JobConfig) -> Iterator[None]:
@@ -184,12 +200,12 @@ class FinishedJob:
                 return run
         return self._resumption.predecessor
 
-    def _warn(self, earlier: Run | None, what: str = "no step is trained, and the model is") -> None:
-        if (
-            earlier
-            and self._me.replica == self._me.position == 0
-            and (found := differences(earlier, self._own))
-        ):
+    def _warn(
+        self, earlier: Run | None, what: str = "no step is trained, and the model is", until: int = 0
+    ) -> None:
+        found = [f"until is {until}"] if 0 < until < self._step else []
+        found += differences(earlier, self._own) if earlier else []
+        if found and self._me.replica == self._me.position == 0:
             say(
                 f"{what} the earlier launch's of step {self._step}, although "
                 f"{'; '.join(found)}: {self._remedy()}"
