@@ -73,6 +73,7 @@ def on_two_hosts(folder, habit, is_shared):
 def test_hosts_with_disks_of_their_own_are_refused_before_the_first_step(tmp_path):
     statuses, output, _ = on_two_hosts(tmp_path, "usual", is_shared=False)
     assert statuses == [2, 2] and "all hosts must share" in output and "has begun" not in output, output
+    assert "save_last=False" in output  # the habit "no saves" follows that advice
 
 
 @pytest.mark.slow

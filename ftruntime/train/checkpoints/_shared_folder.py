@@ -21,7 +21,8 @@ LATE_S: Final = 90.0  # by default, NFS and mounted buckets cache a folder's ent
 FIRST_POLL_S: Final = 0.25
 LONGEST_POLL_S: Final = 4.0
 REMEDY: Final = (
-    "all hosts must share that folder, or set FTHSDP_CHECKPOINTS (--checkpoints) to a bucket's URL"
+    "all hosts must share that folder, or set FTHSDP_CHECKPOINTS (--checkpoints) to a bucket's URL; "
+    "to train without checkpoints, give the Trainer save_last=False, and no save_every or save_minutes"
 )
 
 
