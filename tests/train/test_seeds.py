@@ -1,11 +1,15 @@
 """The script's seed decides a new job's draws, and no later start changes them."""
 
+import contextlib
+import itertools
 import os
+import random
 import shutil
 import signal
 import sys
 import time
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
@@ -127,6 +131,63 @@ def test_each_seed_packs_its_own_batches_and_as_many_as_job_size_has_counted(mon
     monkeypatch.setattr("ftruntime.train.feeds._epoch_steps.MOST_SEEDS", 1)
     steps = next(len(batches) for counted, batches in map(packed_epoch, (1, 2, 3)) if counted != len(batches))
     assert f"the first epoch has {steps}: for an exact count" in capfd.readouterr().err
+
+
+def leave(way, held):
+    """Train in a loop that ends in this ``way``, and return the model. ``held`` may keep its iterator."""
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.ones_(model.weight)
+    options = {"after_update": lambda update: 1 / (way != "error in a hook")}
+    job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), DATA["shuffled"][0](), **options)
+    steps = job.steps(2 if way == "until" else 9)
+    if way in ("progress bar", "next"):
+        held.append(steps)
+    if way == "next":
+        steps = iter(steps.__next__, None)
+    with contextlib.suppress(ZeroDivisionError):
+        for step in itertools.islice(steps, 3) if way == "islice" else steps:
+            for _, x in step:
+                step.backward(model(x).square().mean())
+            if way == "break in the warm-up" or (step.number == 1 and way not in ("until", "islice")):
+                if way == "error":
+                    raise ZeroDivisionError
+                break
+    return model.weight.item()
+
+
+def seed_script(seed):
+    for set_seed in (torch.manual_seed, np.random.seed, random.seed):
+        set_seed(seed)
+
+
+def next_draws():
+    return torch.rand(1).item(), np.random.rand(), random.random()
+
+
+@pytest.mark.parametrize(
+    "way", ["until", "break", "break in the warm-up", "error", "error in a hook", "progress bar", "islice"]
+)
+def test_every_way_out_of_a_loop_gives_the_script_its_generators_back(way):
+    seed_script(1)
+    torch.nn.Linear(1, 1, bias=False)
+    expected, held = next_draws(), []
+    seed_script(1)
+    leave(way, held)
+    assert (torch.initial_seed(), next_draws()) == (1, expected)
+    torch.seed()
+    newer = torch.get_rng_state()
+    held.clear()
+    assert torch.equal(torch.get_rng_state(), newer)
+
+
+@pytest.mark.parametrize("way", ["break", "next"])
+def test_the_seed_reaches_the_trainer_after_a_loop_that_has_ended_early(way):
+    def second_fold(seed, way):
+        torch.manual_seed(seed)
+        leave(way, held := [])
+        return leave("until", held)
+
+    assert second_fold(1, "until") == second_fold(1, way) != second_fold(2, way)
 
 
 def launch(folder, train, ranks=1, replicas=1, **options):

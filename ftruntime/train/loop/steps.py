@@ -25,7 +25,7 @@ class Steps(Iterator[Step]):
         self._note_break = note_break
         self._attempts = attempts
         self._is_closed = False
-        self.is_left = False
+        self.is_left = self.in_for_loop = False
 
     def __next__(self) -> Step:
         if self._is_closed:
@@ -38,11 +38,12 @@ class Steps(Iterator[Step]):
         return next(self._attempts)
 
     def __iter__(self) -> Iterator[Step]:
+        self.in_for_loop = True
         try:
             while (step := next(self, None)) is not None:
                 yield step
         except GeneratorExit:
-            self.is_left = True
+            self.is_left, self.in_for_loop = True, False
             self._note_break(is_at_break())
             raise
 
