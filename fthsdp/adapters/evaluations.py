@@ -6,16 +6,22 @@ job's state. They are in one small file for each evaluation, ``evaluations/JOB/S
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import json
 import os
 import secrets
+import time
+from collections.abc import Iterator
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
+from ftruntime.limits import hang_seconds
 from ftruntime.train import ConfigError
 
 FORMAT: Final = 1
+POLL_S: Final = 0.1
 BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
 
 
@@ -53,13 +59,47 @@ def read_evaluations(trainer: Any) -> int:
         files.insert(0, _read(folder / f"{steps[index]}.json"))
         if files[0].get("earlier") == index:  # its writer had read all files before it
             break
-    results = [content["best"] for content in files if content["best"]["best_metric"] is not None]
-    choose = max if trainer.args.greater_is_better else min
-    vars(trainer.state).update(choose(results, key=itemgetter("best_metric"), default={}))
+    vars(trainer.state).update(_best_of(trainer, [content["best"] for content in files]))
     if files:
         for name, callback in _stateful(trainer).items():
             vars(callback).update(files[-1]["callbacks"].get(name, {}))
     return len(steps)
+
+
+def evaluation_files(trainer: Any) -> set[tuple[Path, int]]:
+    """Return the files of all evaluations, each with the time at which it was written."""
+    return {(file, file.stat().st_mtime_ns) for file in folder_of(trainer).glob("*.json")}
+
+
+def best_since(trainer: Any, known: set[tuple[Path, int]]) -> dict[str, Any]:
+    """Return the best result of the trainer and of the evaluations whose files are not among ``known``.
+    Other replicas have ended these meanwhile, so even a later step is not from before a rollback."""
+    new = [_read(file)["best"] for file, _ in sorted(evaluation_files(trainer) - known)]
+    return _best_of(trainer, [{name: getattr(trainer.state, name) for name in BEST}, *new])
+
+
+def _best_of(trainer: Any, results: list[dict[str, Any]]) -> dict[str, Any]:
+    choose = max if trainer.args.greater_is_better else min
+    scored = [one for one in results if one["best_metric"] is not None]
+    return choose(scored, key=itemgetter("best_metric"), default={})
+
+
+@contextlib.contextmanager
+def turn_to_save(trainer: Any) -> Iterator[None]:
+    """Wait until no other replica saves, since ``save_total_limit`` spares only the best checkpoint of which
+    a replica knows. The block runs anyway on a file system without locks, or if that replica hangs."""
+    deadline_s = time.monotonic() + hang_seconds()
+    with (folder_of(trainer) / "lock").open("a") as file:
+        while time.monotonic() < deadline_s:
+            try:
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike flock, no forked worker inherits it
+            except (BlockingIOError, PermissionError):
+                time.sleep(POLL_S)
+                continue
+            except OSError:
+                pass
+            break
+        yield
 
 
 def has_evaluated(trainer: Any, step: int) -> bool:
