@@ -73,7 +73,8 @@ LAYOUT = "layout.json"
 # 5 adds the layout to 4, and renames the ranks' indexes. Under torch's names, ``dcp.load`` takes one of them
 # if that for all is missing, and then loads only a part of each tensor without an error (!).
 # 6 has either kind of index, with a checksum for each block of a tensor, and ``Sums`` that name a checkpoint.
-FORMAT = 6
+# 7 appends the names of the objects to each rank's plain values.
+FORMAT = 7
 FAST = "xxh3:"  # begins a checksum since format 6; earlier ones are BLAKE2b
 HASHED_BYTES = 4 << 30  # a larger checkpoint is chosen by its files' names; its readers compare the checksums
 READ_BYTES = 8 << 20  # read at once: S3 is slower with less, and each thread needs a buffer of this size

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,7 +15,7 @@ import msgspec
 from torch.profiler import record_function
 
 from ftruntime.checkpoints._earlier_runs import keep_finished
-from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.catalogue import durable, recorded, step_in
 from ftruntime.checkpoints.choice import NAME_TRIALS
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
@@ -307,6 +307,22 @@ class RankProcess:
         at = Connect(str(me.store), self.config.job, me.token)
         blame = partial(replica_failed, at, folder.parent, me.replica, candidate_of(self.entry.found_head))
         return lambda: blame() if candidate.exists() else None
+
+    def resumes_at(self) -> str:
+        """Return a clause for an error of the loop, which says from where the next start continues."""
+        driver, step = self.drivers[0], self.config.origin.step
+        if self.entry.shelf is None:
+            return f"; it has no checkpoints, and so begins at step {step} again"
+        folder = self.entry.shelf.folder
+        with suppress(OSError):
+            step = max(map(step_in, within(JOIN_S, partial(recorded, folder))), default=step)
+        if not driver.state_damage():  # the last replica saves after an error
+            step = max(step, driver.device.state.step)
+        if self._script.standalone is None or step == self.config.origin.step:
+            return f"; it then continues from step {step}"
+        return (
+            f"; to continue from step {step}, set FTHSDP_BEGIN_WITH to the checkpoint {folder}/step-{step}-*"
+        )
 
     def keep_last_checkpoint(self) -> None:
         """Exempt the checkpoint of the present state from rotation, since the script has finished with it."""

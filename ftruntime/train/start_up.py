@@ -168,6 +168,7 @@ class StartUp:
         feed = self._feed.state or FeedState()
         run = resumption.describe(self.config, feed.values, feed.counted) if execution.resumes else None
         self._finished_job.write(partial(self._record, run, shelf))
+        self._finished_job.write(resumption.warn_of_edits)
         if shelf is not None and self._finished_job.may_refuse and not resumption.joins:
             self._finished_job.write(partial(self._find_stored, shelf))
             saves_initial = False

@@ -25,6 +25,7 @@ from .arguments import Arguments, Config
 from .job import Inspected, Job
 from .loop.forgotten import ForgottenState
 from .loop.forms import DataForm, SourceForm
+from .loop.gradients import Gradients
 from .loop.guards import Guards, StateGuards, refuse_ddp
 from .loop.step import needs_data
 from .membership.failure_report import final_refusals
@@ -186,4 +187,6 @@ class Trainer(Job):
             only_warns = self.me.replicas == 1 and self.me.checkpoints is None
             forgotten = ForgottenState(self.trainee, self._process.hooks._asdict(), self._buffers, only_warns)
         alone = self.me.replicas == self.me.ranks == 1
+        assert isinstance(self._body.gradients, Gradients)
+        self._body.gradients.note_resume_point(self._process.resumes_at)
         return Guards(self.trainee, self._body, alone, forgotten, self._process.entry.branched_at)

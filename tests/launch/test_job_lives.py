@@ -2,6 +2,7 @@
 
 import pytest
 
+from .edited_jobs import play_edits
 from .job_lives import play
 from .second_experiments import play_experiments
 
@@ -50,3 +51,9 @@ def test_the_chains_notice_a_missing_rule(rule, finding, tmp_path, monkeypatch, 
 @pytest.mark.parametrize("seed", range(6))
 def test_no_experiment_ends_with_another_ones_model_unless_it_is_told(seed, tmp_path, monkeypatch, capfd):
     play_experiments(seed, 5, tmp_path, monkeypatch, capfd)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
+def test_a_job_that_is_edited_between_launches_trains_as_a_plain_loop_with_those_edits(seed, tmp_path, capfd):
+    play_edits(seed, 5, tmp_path, capfd)

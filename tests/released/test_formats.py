@@ -28,7 +28,7 @@ from ftruntime.stores import DurableRegister, history_of
 from ftruntime.stores.query import connect
 from tests.released.test_surface import RELEASED
 
-NEWER = 7
+NEWER = 8
 FILES = {
     "schedule.json": ({"schema": NEWER, "faults": []}, faultinject.load),
     "settings.json": ({"run_schema": NEWER}, lambda file: make_settings({}, file)),
@@ -45,9 +45,9 @@ FILES = {
     "skips.json": ({"format": NEWER}, lambda file: write_skips(file.parent, ())),
     "a.log": (header(NEWER), lambda file: list(LogReader(file))),
     "b.log": (header(NEWER), Journal),
-    "store.wal": (b"FTWAL\0\0\7and more", lambda file: DurableRegister(file.parent)),
-    "past/store.wal": (b"FTWAL\0\0\7and more", lambda file: list(history_of(file.parent))),
-    "one/rank-00000.shard": (b"FTSHARD7", lambda file: PlainShelf(file.parents[1], 0).read("one", 0)),
+    "store.wal": (b"FTWAL\0\0\10and more", lambda file: DurableRegister(file.parent)),
+    "past/store.wal": (b"FTWAL\0\0\10and more", lambda file: list(history_of(file.parent))),
+    "one/rank-00000.shard": (b"FTSHARD8", lambda file: PlainShelf(file.parents[1], 0).read("one", 0)),
 }
 
 
@@ -81,7 +81,7 @@ def test_a_newest_checkpoint_with_a_newer_format_is_refused_and_not_skipped(tmp_
         folder.mkdir()
         (folder / "recorded.json").write_text(f'{{"step": {step}, "lineage": "a", "ledger": [1]}}')
         (folder / "format.json").write_text(f'{{"format": {number}}}')
-    with pytest.raises(ValueError, match=r"step-8/format.json: format 7 is newer"):
+    with pytest.raises(ValueError, match=r"step-8/format.json: format 8 is newer"):
         newest(tmp_path)
 
 

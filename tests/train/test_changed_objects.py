@@ -1,4 +1,4 @@
-"""A stored job may gain or lose its scaler. Any other object that comes or goes ends it at once."""
+"""A stored job may gain, lose or rename its scaler, its scheduler and the objects in ``state=``."""
 
 import json
 import subprocess
@@ -9,7 +9,6 @@ import pytest
 import torch
 import transformers
 
-from fthsdp import ConfigError
 from fthsdp.huggingface import fault_tolerant
 from ftruntime.checkpoints.catalogue import recorded
 from tests.processes import ROOT, Processes
@@ -17,7 +16,7 @@ from tests.processes import ROOT, Processes
 from .alone import await_storage
 from .scripts import network, train
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.forks]
 WITHOUT_SCALERS = "5e69d88e"  # the last such release
 SCRIPT = """
 import json, sys, torch, fthsdp
@@ -28,8 +27,6 @@ if "average" in sys.argv:
     state["average"] = torch.optim.swa_utils.AveragedModel(model)
 if "best" in sys.argv:
     state["best"] = {}
-if "tokens" in sys.argv:
-    state = {"tokens": {"seen": 0}}
 optimizer = torch.optim.AdamW(model.parameters())
 scheduler, scaler = torch.optim.lr_scheduler.StepLR(optimizer, 3), torch.amp.GradScaler("cpu", 256.0)
 more = {"scaler": scaler} if "scaler" in sys.argv else {}
@@ -63,6 +60,7 @@ def launch(*arguments, status=0, **variables):
     return job.output, json.loads(Path("result").read_text())
 
 
+@pytest.mark.new_interpreters
 def test_a_float16_job_of_an_earlier_release_gains_keeps_and_loses_a_scaler(tmp_path):
     command = ["git", "archive", "--prefix=released/", WITHOUT_SCALERS, "fthsdp", "ftruntime"]
     if (archive := subprocess.run(command, cwd=ROOT, capture_output=True, check=False)).returncode:
@@ -74,12 +72,11 @@ def test_a_float16_job_of_an_earlier_release_gains_keeps_and_loses_a_scaler(tmp_
     assert launch(8)[1] == [2, 8, 8, 0]
 
 
-def test_a_launch_with_another_object_names_it_and_is_not_restarted():
+def test_a_launch_with_another_object_names_it_and_keeps_the_others():
     launch(2)
-    for name in ("average", "best"):
-        assert f"[StepLR, counts], and the script [StepLR, {name}, counts]" in launch(4, name, status=1)[0]
-    assert "[StepLR, counts], and the script [StepLR, tokens]" in launch(4, "tokens", status=1)[0]
-    assert launch(4)[1] == [2, 4, 4, 0]
+    for until, name in ((4, "average"), (6, "best")):
+        output, result = launch(until, name)
+        assert output.count(f"lacks {name},") == 1 and result == [2, until, until, 0]
 
 
 class Meter:
@@ -139,16 +136,17 @@ def test_a_branch_with_or_without_a_scaler_trains_the_same_model(monkeypatch, be
         ("StepLR", "best"),
     ],
 )
-def test_a_branch_with_other_objects_is_refused_for_good(monkeypatch, before, after):
-    with pytest.raises(ConfigError) as refusal:
-        branch(monkeypatch, before, after)
-    assert f"[{before}], and the script [{after}]".replace("scaler", "") in str(refusal.value)
-    assert refusal.value.is_final
+def test_an_object_never_takes_values_that_it_cannot_load(monkeypatch, capfd, before, after):
+    branch(monkeypatch, before, after)
+    said = capfd.readouterr().err.replace("GradScaler", "scaler")
+    assert said.count(f"no longer has {before},") == bool(before) and "renamed" not in said
+    assert said.count(f"lacks {after},") == bool(after)
 
 
 @pytest.mark.parametrize("name", ["lowest", "eval.low", "empty", "wrapper"])
-def test_a_branch_may_rename_an_object(monkeypatch, name):
+def test_a_branch_may_rename_an_object(monkeypatch, capfd, name):
     torch.testing.assert_close(branch(monkeypatch, "best", name), train_with("best", 5))
+    assert f"{name} takes the checkpoint's values of best" in capfd.readouterr().err
 
 
 def test_a_branch_may_disable_a_scaler_in_its_state(monkeypatch):

@@ -32,6 +32,7 @@ from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.description import Differences
 from ftruntime.protocol.proof import Result
+from ftruntime.train.checkpoints._edits import Edits
 from ftruntime.train.checkpoints.restore import copy_of, load_state
 from ftruntime.train.loop.body import Body
 from ftruntime.train.membership.environment import environment
@@ -160,7 +161,8 @@ class StepTest:
     def _load_checkpoint(self) -> bool:
         path = location(self._step.checkpoint)
         try:
-            load_state(self._trainee, path, self._me.position, self._me.ranks, all_buffers=True)
+            edits = Edits(self._trainee, is_trained=self._step.gradient.step > 0)
+            load_state(self._trainee, path, self._me.position, self._me.ranks, all_buffers=True, edits=edits)
         except BadCheckpoint:
             return False
         return True

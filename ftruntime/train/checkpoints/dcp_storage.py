@@ -56,6 +56,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import SKIPPING, Checkpoint, Written
 from ftruntime.train.model.replica_collectives import Held, distinct, first_given
 from ftruntime.train.state.frozen_weights import FrozenWeights, PartialCopy
+from ftruntime.train.state.plain_values import pack
 from ftruntime.train.state.state_tensor import Part
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import used_bytes
@@ -418,7 +419,9 @@ def _line(error: BaseException) -> str:
 def content_of(names: Names, state: Bytes | PartialCopy, position: int) -> dict[str, Any]:
     """Return the state_dict that the rank at ``position`` contributes to a checkpoint."""
     values = state[-names.values_bytes :]
-    extras = {str(position): torch.from_numpy(values[: used_bytes(values)].copy())}
+    # The names are no part of the state, whose hash seeds a job's random numbers.
+    content = bytearray(values[: used_bytes(values)].tobytes() + pack(names.objects, "names"))
+    extras = {str(position): torch.frombuffer(content, dtype=torch.uint8)}
     return {**names.whole(state, position), "fthsdp": {"extras": extras}}
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import pickle
+import re
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from torch import Tensor
@@ -31,11 +33,16 @@ from ftruntime.train.model.tensor_memory import local
 from ftruntime.train.state.state_tensor import PER_RANK
 
 from .shard_search import ShardSearch, Stage
-from .tensor_files import has_block_sums, is_stored_as, pieces_of, read_pieces
+from .tensor_files import has_block_sums, is_stored_as, pieces_of, read_object, read_pieces
 
 EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of each rank
+GROUP_KEY = re.compile(r"optimizer\.(param_groups\w*)\.(\d+)\.params")
 # Saving or training without a process group is intended here.
 warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable|uninit)", UserWarning)
+
+
+class OtherState(BadCheckpoint):
+    """Raised for a checkpoint whose verified content does not fit the script. It is not damaged."""
 
 
 class CheckpointReader:
@@ -100,13 +107,11 @@ class CheckpointReader:
                     search.take(self.index(rank), rank)
         for key in sorted(tensors, key=is_of_one_rank, reverse=True):
             if key not in search.found.state_dict_metadata:
-                raise BadCheckpoint(f"{self.name}: it has no tensor {key}")
+                raise OtherState(f"{self.name}: it has no tensor {key}")
             if parts := search.missing.get(key):
                 raise BadCheckpoint(f"{self.name}: it lacks a part of {key}, at {list(parts[0].starts)}")
             if (stored := search.shape(key)) != tensors[key].shape:
-                raise BadCheckpoint(
-                    f"{self.name}: its {key} is {list(stored)}, not {list(tensors[key].shape)}"
-                )
+                raise OtherState(f"{self.name}: its {key} is {list(stored)}, not {list(tensors[key].shape)}")
         own = {local(tensors[key]).data_ptr() for key in held}
         pieces = [
             piece
@@ -115,12 +120,25 @@ class CheckpointReader:
             for piece in pieces_of(entry, stored, wanted, target)
         ]
         with _reading(self._folder):
-            whole = {piece.entry.relative_path for piece in pieces if not has_block_sums(piece.entry)}
-            for name in sorted(whole - self._verified):  # its name contains the rank that wrote it
-                expected = self._expected(name, int(name.split("_")[2]))
-                self._compare(name, expected, checksum(self._folder / name, expected))
-                self._verified.add(name)
+            self._verify_files(piece.entry for piece in pieces)
             read_pieces(self._folder, pieces)
+
+    def parameter_groups(self, near: int) -> list[list[list[str]]]:
+        """Return each group's parameter names, for each pipeline stage in the index of rank ``near``."""
+        stages: dict[str, dict[int, list[str]]] = {}
+        with _reading(self._folder):
+            for place, entry in self.index(near).storage_data.items():
+                if named := GROUP_KEY.fullmatch(place.fqn):
+                    self._verify_files([entry])
+                    stages.setdefault(named[1], {})[int(named[2])] = read_object(self._folder, entry)
+        return [[groups.get(at, []) for at in range(max(groups) + 1)] for groups in stages.values()]
+
+    def _verify_files(self, entries: Iterable[Any]) -> None:
+        whole = {entry.relative_path for entry in entries if not has_block_sums(entry)}
+        for name in sorted(whole - self._verified):  # its name contains the rank that wrote it
+            expected = self._expected(name, int(name.split("_")[2]))
+            self._compare(name, expected, checksum(self._folder / name, expected))
+            self._verified.add(name)
 
     def _likely(self, search: ShardSearch, near: int) -> Iterator[int]:
         """Yield the ranks whose checkpoint metadata to search next for missing shards: first those that

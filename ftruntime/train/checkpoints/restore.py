@@ -23,16 +23,20 @@ from ftruntime.driver.checksums import range_check
 from ftruntime.driver.compute_memory import host_copy
 from ftruntime.memory import Bytes
 from ftruntime.observe import say
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import distinct, first_given, largest
 from ftruntime.train.state._unread_moments import UnreadMoments
 from ftruntime.train.state.objects import same
-from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK
+from ftruntime.train.state.plain_values import unpack
+from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK, Part
 from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.state.training_state import used_bytes
 
+from ._edits import Edits
 from .indexes import joined
-from .reader import EXTRA, CheckpointReader
+from .reader import EXTRA, CheckpointReader, OtherState
 from .shard_search import has_shards
 from .state_dicts import Names, keys_of
 
@@ -56,6 +60,7 @@ def load_state(
     other_mesh: bool = False,
     held: Paths | None = None,
     defers: bool = False,
+    edits: Edits | None = None,
 ) -> Loaded:
     """Load the checkpoint at ``path`` into ``trainee``, which has not trained yet (design 3.9).
 
@@ -65,7 +70,7 @@ def load_state(
 
     Tensors in ``held`` are not read if the trainee has them already, so the files cannot be linked. If it
     ``defers``, the optimizer's tensors are read only when the script uses them, and nothing may train, save
-    or serve the state.
+    or serve the state. With ``edits``, the checkpoint may have other objects and trained parameters.
 
     All ranks must call it. Raises BadCheckpoint.
     """
@@ -73,8 +78,18 @@ def load_state(
     state = _room_for(trainee)
     with _failing_together():
         reader = CheckpointReader(path)
+        near, last = _share(reader, position, ranks)
+        keys = edits.optimizer_keys(reader, range(near, max(last, near + 1))) if edits else []
+    values, is_edited = None, False
+    if edits is not None:
+        edits.share_keys(keys)
+    with _failing_together():
+        if edits is not None:
+            stored, objects = _read_values(reader, near)
+            values = edits.fitted(reader, near, stored, objects)
+            is_edited = values is not stored
         is_cut_anew = reader.ranks == ranks and (
-            other_mesh or not _has_own_shards(reader, names, state, position)
+            other_mesh or not _has_own_shards(reader, names, state, position, edits)
         )
     is_cut_anew = bool(largest(is_cut_anew))
     skip = "" if all_buffers and not is_cut_anew else NOT_PERSISTENT
@@ -83,15 +98,17 @@ def load_state(
         if is_cut_anew:
             # A tensor that is not a DTensor may be a shard, and nothing says where it belongs now (!).
             _refuse_differences(reader, position, ranks, ("model.", "optimizer."))
-        is_intact = _fill(reader, names, state, position, ranks, skip, held or (), unread)
-    loaded = [skip not in one[:-1] and one not in unread for one in _paths_of_views(trainee)]
+        is_intact = _fill(reader, names, state, position, ranks, skip, held or (), unread, edits, values)
+    left = unread | edits.new_paths if edits else unread
+    loaded = [skip not in one[:-1] and one not in left for one in _paths_of_views(trainee)]
     _load_views(trainee, trainee.state(), state, [*loaded, True])
+    if edits is not None:
+        edits.follow_weights()
     if unread:
-        near, _ = _share(reader, position, ranks)
         read = partial(_load_deferred, trainee, reader, names, near, unread)
         trainee.content.optimizer.unread = UnreadMoments(unread, read)
     trainee.installed()
-    if is_intact and reader.ranks == ranks and not is_cut_anew and held is None and not defers:
+    if is_intact and reader.ranks == ranks and not (is_cut_anew or is_edited) and held is None and not defers:
         with contextlib.suppress(BadCheckpoint):  # it need not have the buffers that were skipped
             if not all(loaded):
                 skipped = (part for part in names.parts(state) if skip in part.path[:-1])
@@ -129,8 +146,9 @@ def _load_deferred(
         copied.synchronize()  # the script may use another stream
 
 
-def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
+def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str, is_part: bool = False) -> None:
     """Raise ConfigError, with the name of a tensor, if the checkpoint at ``path`` is of another model.
+    If the script's model ``is_part`` of the checkpoint's, it need not have all of its tensors.
 
     All ranks of the replica must call it. Raises BadCheckpoint if an index of the checkpoint cannot be read.
     """
@@ -142,7 +160,9 @@ def refuse_other_model(trainee: TorchTrainee, path: Path, remedy: str) -> None:
         seen = stored_shapes(path, position, ranks)
     stored = _of_all_ranks(seen)
     for name in sorted(shapes.keys() | stored.keys()):
-        if shapes.get(name) != stored.get(name) and (name in shapes or not name.count("._extra_state.")):
+        if shapes.get(name) != stored.get(name) and (
+            name in shapes or not (is_part or "._extra_state." in name)
+        ):
             then, now = (found.get(name, "absent") for found in (stored, shapes))
             raise MisfitError(f"the model cannot change, and {name} was {then} and is {now}: {remedy}")
 
@@ -171,14 +191,15 @@ def _share(reader: CheckpointReader, position: int, ranks: int) -> tuple[int, in
 
 @contextlib.contextmanager
 def _failing_together() -> Iterator[None]:
-    """Raise BadCheckpoint at all ranks of the replica if the block raises it at any."""
-    reason = ""
+    """Raise BadCheckpoint at all ranks if the block raises it or ConfigError at any."""
+    reason, is_bad = "", False
     try:
         yield
-    except BadCheckpoint as error:
-        reason = str(error)
+    except (BadCheckpoint, ConfigError) as error:
+        reason, is_bad = str(error), not isinstance(error, OtherState | ConfigError)
     if (first := first_given(reason)) is not None:
-        raise BadCheckpoint(first.value)
+        bad = first_given(reason if is_bad else "")
+        raise OtherState(first.value) if bad is None else BadCheckpoint(bad.value)
 
 
 def load_tensors(trainee: TorchTrainee, path: Path, position: int, ranks: int) -> None:
@@ -230,20 +251,26 @@ def _fill(
     skip: str,
     held: Paths = (),
     unread: Paths = (),
+    edits: Edits | None = None,
+    values: Bytes | None = None,
 ) -> bool:
-    """Fill ``state``. Return False if the script's frozen weights have had to replace a damaged file."""
+    """Fill ``state``, with the plain ``values`` if they are given. Return False if the script's frozen
+    weights have had to replace a damaged file."""
     near, _ = _share(reader, position, ranks)
-    values = _buffer(reader, near, f"{EXTRA}{near}")
-    if len(values) > names.values_bytes:
-        raise BadCheckpoint(f"{reader.name}: its plain values need values_bytes={len(values)} or more")
-    wanted = (part for part in names.parts(state) if skip not in part.path[:-1] and part.path not in unread)
-    parts = {".".join(keys_of(part, near)): part for part in wanted}
-    tensors = {key: part.tensor for key, part in parts.items()} | {f"{EXTRA}{near}": values}
+    parts = {
+        key: part for key, part in _by_key(names, state, near, skip, edits).items() if part.path not in unread
+    }
+    tensors = {key: part.tensor for key, part in parts.items()}
+    if values is None:
+        tensors[f"{EXTRA}{near}"] = _buffer(reader, near, f"{EXTRA}{near}")
+        values = tensors[f"{EXTRA}{near}"].numpy()
     if present := {key: part.path for key, part in parts.items() if part.path in held}:
         names.copy_present(state, set(present.values()))
     is_intact = True
     try:
         reader.fill(tensors, near, held=present)
+    except OtherState:
+        raise
     except BadCheckpoint as damage:  # all checkpoints share the files of frozen weights
         if not names.copy_frozen(state):
             raise
@@ -253,20 +280,36 @@ def _fill(
     if reader.ranks != ranks:
         kinds = ("model.", "optimizer.", "state.", OTHERS, *([] if skip else [f"{NOT_PERSISTENT}."]))
         _refuse_differences(reader, position, ranks, kinds)
+    values = values[: used_bytes(values)]
+    if len(values) > names.values_bytes:
+        raise OtherState(f"{reader.name}: its plain values need values_bytes={len(values)} or more")
     room = state[-names.values_bytes :]
-    room[: len(values)] = values.numpy()
+    room[: len(values)] = values
     room[len(values) :] = 0
     return is_intact
 
 
-def _tensors(names: Names, state: Bytes, position: int, skip: str) -> dict[str, Tensor]:
-    """Return the tensors in ``state`` by the flat keys under which the rank at ``position`` stores them."""
+def _read_values(reader: CheckpointReader, rank: int) -> tuple[Bytes, list[str] | None]:
+    """Return the plain values of ``rank``, and the names of its objects, which are stored since format 7."""
+    key = f"{EXTRA}{rank}"
+    reader.fill({key: (content := _buffer(reader, rank, key))}, rank)
+    values, names = np.split(content.numpy(), [used_bytes(content.numpy())])
+    return values, unpack(names.tobytes()) if len(names) else None
+
+
+def _by_key(names: Names, state: Bytes, position: int, skip: str, edits: Edits | None) -> dict[str, Part]:
+    """Return the tensors in ``state`` by the flat keys under which rank ``position`` has stored them."""
     parts = (part for part in names.parts(state) if skip not in part.path[:-1])
-    return {".".join(keys_of(part, position)): part.tensor for part in parts}
+    return {
+        ".".join(keys_of(part, position)): part for part in (edits.stored_parts(parts) if edits else parts)
+    }
 
 
-def _has_own_shards(reader: CheckpointReader, names: Names, state: Bytes, position: int) -> bool:
-    return has_shards(reader.index(position), _tensors(names, state, position, NOT_PERSISTENT))
+def _has_own_shards(
+    reader: CheckpointReader, names: Names, state: Bytes, position: int, edits: Edits | None
+) -> bool:
+    parts = _by_key(names, state, position, NOT_PERSISTENT, edits)
+    return has_shards(reader.index(position), {key: part.tensor for key, part in parts.items()})
 
 
 def _buffer(reader: CheckpointReader, rank: int, key: str) -> Tensor:
@@ -296,7 +339,7 @@ def _refuse_differences(reader: CheckpointReader, position: int, ranks: int, kin
                 fate = "another layout: go on with the same"
                 if ranks != reader.ranks:
                     fate = f"{ranks}: go on with {reader.ranks} ranks for each replica"
-                raise BadCheckpoint(
+                raise OtherState(
                     f"{reader.name}: its {reader.ranks} ranks have {name.split('.', 1)[-1]} of their own, "
                     f"which cannot be dealt to {fate}"
                 )

@@ -40,6 +40,7 @@ class Names:
         self._names = trainee.content.param_names
         self._parts = [part._replace(tensor=_without_memory(part.tensor)) for part in trainee.content.stored]
         self.values_bytes = len(trainee.content.values)
+        self.objects = [one.name for one in trainee.content.objects]
         # Called now, not during a save: state_dict() makes FSDP free what a forward pass has gathered (!).
         every = {WRAPPERS.sub("", name): value for name, value in trainee.model.state_dict().items()}
         tied = trainee.model.named_parameters(remove_duplicate=False)

@@ -403,6 +403,18 @@ def _fits(piece: Piece, *parts: memoryview) -> bool:
     return blocks.sums.startswith(found, first * SUM_BYTES)
 
 
+def read_object(folder: Path, entry: Any) -> Any:
+    """Return the item ``entry`` that is no tensor. Raises OSError and BadCheckpoint."""
+    file, content = folder / entry.relative_path, memoryview(bytearray(entry.length))
+    read_into([content], file, entry.offset)
+    whole = Piece(
+        entry.offset, entry.offset + entry.length, entry, 0, Box((), ()), Box((), ()), torch.empty(0)
+    )
+    if not _fits(whole, content):
+        raise BadCheckpoint(f"{file} is damaged: its checksum does not fit")
+    return torch.load(io.BytesIO(content), weights_only=True)
+
+
 def is_stored_as(tensor: Tensor, entry: Any) -> bool:
     """Whether saving ``tensor`` gives the bytes whose checksums the index has in ``entry``."""
     stream: Any = _HashedItem(lambda content: None, xxhash.xxh3_128(), None)

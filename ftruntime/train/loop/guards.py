@@ -183,6 +183,13 @@ class Guards(StateGuards):
         for param in trained:
             self._hooks.enter_context(param.register_post_accumulate_grad_hook(self._arrived))
 
+    def check_state(self) -> None:
+        try:
+            super().check_state()
+        except ConfigError:
+            self._gradients.check_trained()  # the cause of a new parameter group, and its remedy covers both
+            raise
+
     def _find_helpers(self) -> None:
         """Search the heap for gradient scalers, averaged models and DDP wrappers that the Trainer was not
         given."""

@@ -88,6 +88,7 @@ class FsdpGroup:
         self.sums_in_float16 = torch.float16 in {one.reduce_dtype or one.param_dtype for one in policies}
         self.predivisor = 1  # of each rank's gradients, before they are summed
         self.marked: set[Tensor] = set()
+        self.resumes_at: Callable[[], str] = str  # see ``changed_requires_grad``
         starts = dict(zip(self.params, self.starts, strict=True))
         self._start_of = {param: starts[param.sharded_param] for param in trained}
         self._by_module = [
@@ -209,21 +210,21 @@ class FsdpGroup:
             whole.narrow(0, start, _padded(param)).fill_(self._zero_of(param))
         for param, part in zip(self._reducing, flat.split(list(map(_padded, self._reducing))), strict=True):
             if param not in self._start_of:
-                raise changed_requires_grad(param._param_fqn, "thawed")
+                raise changed_requires_grad(param._param_fqn, "thawed", self.resumes_at())
             whole.narrow(0, self._start_of[param], len(part)).add_(part)  # tied weights share a place
         self._being_read = flat  # see ``FsdpReductions.newest``
         return whole
 
 
-def changed_requires_grad(name: str, change: str) -> ConfigError:
+def changed_requires_grad(name: str, change: str, resumes_at: str = "") -> ConfigError:
     """Return the error for a parameter that was frozen or unfrozen during the job.
 
     The buckets and the size of the optimizer's state are fixed, and a returning replica would miss the
-    change.
+    change. ``resumes_at`` says from where the job continues after the edit.
     """
     return ConfigError(
-        f"parameter {name} was {change} after the Trainer was made: change requires_grad between the loops "
-        "of two Trainers, or keep it True and give the parameter's group a rate of 0 for a while"
+        f"parameter {name} was {change} after the Trainer was made: set its requires_grad before the "
+        f"optimizer is made, and start the job again{resumes_at}"
     )
 
 

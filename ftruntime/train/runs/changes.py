@@ -11,7 +11,8 @@ from ftruntime.protocol.config import SETTINGS, JobConfig, setting_of
 from ftruntime.protocol.description import LAYOUT
 from ftruntime.protocol.setting import Scope
 
-from .script_settings import FACTOR, RATE_AT, _scalers_in, shown
+from ._object_names import objects_in
+from .script_settings import FACTOR, RATE_AT, shown
 
 # The fields of ``JobConfig`` that a process takes from a running job.
 SHARED_SETTINGS: Final = {
@@ -44,11 +45,12 @@ def config_changes(old: JobConfig, new: JobConfig, derived: bool = False) -> lis
 def script_changes(old: Mapping[str, str], new: Mapping[str, str]) -> list[Change]:
     """Return the differences between two ``ScriptSettings.values``.
 
-    A name that only one of them has is no change: another version of torch may add options. But a
-    scaler that comes or goes changes the state.
+    A name that only one of them has is no change: another version of torch may add options. But an
+    object that comes, goes or moves changes the state. A new name in an old one's place does not.
     """
-    if old:
-        old, new = ({**one, "the scaler": " and ".join(_scalers_in(one)) or "none"} for one in (old, new))
+    then, now = objects_in(old), objects_in(new)
+    if old and [name * (name in now) for name in then] != [name * (name in then) for name in now]:
+        old, new = ({**one, "the objects": f"[{', '.join(objects_in(one))}]"} for one in (old, new))
     return [
         Change(name, old[name], text, _script_kind(name))
         for name, text in new.items()

@@ -42,7 +42,8 @@ def decide(
     """Return how to start in the job ``found``.
 
     changed:        the scopes of the settings that differ from the run's
-    new_constants:  whether the script gives other values to buffers that are in no state_dict
+    new_constants:  whether the script has other tensors or names of objects, or gives other values to buffers
+                    that are in no state_dict
     same_tensors:   whether its state is known to match the run's in names, shapes and types
     """
     head, run = found.head, found.run

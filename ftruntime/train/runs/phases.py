@@ -28,6 +28,7 @@ from ftruntime.checkpoints.phase_ends import (
     write_earlier_ends,
     write_end,
 )
+from ftruntime.checkpoints.runs import run_of
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import NEXT_PHASE, FailureRecord, write_failure
 from ftruntime.limits import hang_seconds
@@ -39,6 +40,8 @@ from ftruntime.train.checkpoints.restore import load_state, refuse_other_model
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.replica_collectives import at_first_rank, largest
 from ftruntime.train.state.trainee import TorchTrainee
+
+from ._object_names import edits_since
 
 POLL_S: Final = 0.5
 MAIN_IS_THROUGH: Final = "main-rank-is-through"  # an empty file: the main rank has reached the next Trainer
@@ -117,11 +120,15 @@ class Phase:
         path = self._folder(end) / end.checkpoint
         try:
             refuse_other_model(trainee, path, KEEP_PHASE)
-            load_state(trainee, path, me.position, me.ranks, all_buffers=end.ranks == me.ranks)
+            run = at_first_rank(me.position, lambda: run_of(path))
+            edits = edits_since(run.script if run else None, trainee, end.step)
+            load_state(trainee, path, me.position, me.ranks, all_buffers=end.ranks == me.ranks, edits=edits)
         except BadCheckpoint as error:
             raise ConfigError(
                 f"the end of phase {self.number} cannot be loaded ({error}): {KEEP_PHASE}"
             ) from None
+        for warning in edits.warnings if me.replica == me.position == 0 else ():
+            say(f"phase {self.number} has ended, and {warning}")
         through = self._folder(end) / MAIN_IS_THROUGH
         in_main_replica = me.replica == end.main % me.replicas
         if me.position == 0:

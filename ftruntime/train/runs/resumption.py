@@ -30,10 +30,20 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import BadCheckpoint, choice, folder_of
-from ftruntime.checkpoints._earlier_runs import keep_base
-from ftruntime.checkpoints.catalogue import RECORDED, check_format, damage, recorded, step_in
+from ftruntime.checkpoints._earlier_runs import earlier_checkpoints, keep_base
+from ftruntime.checkpoints.catalogue import (
+    FORMAT,
+    RECORDED,
+    damage,
+    files_of,
+    format_of,
+    is_restorable,
+    recorded,
+    step_in,
+)
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.jobs import are_separate, chosen, given_jobs, last_written, next_run_number
+from ftruntime.checkpoints.notes import create_note, read_note
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.checkpoints.rotation import refuse_unusable
 from ftruntime.checkpoints.runs import (
@@ -65,18 +75,22 @@ from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.registry import NO_JOB, identity
 from ftruntime.protocol.setting import Scope
+from ftruntime.train.checkpoints._edits import Edits
+from ftruntime.train.checkpoints.initial_state import mark_start
+from ftruntime.train.checkpoints.reader import OtherState
 from ftruntime.train.checkpoints.restore import Loaded, all_paths, load_state, refuse_other_model
 from ftruntime.train.configure import FAST_DIGEST, state_digest
 from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.membership.standalone import DAY_S, launched
-from ftruntime.train.model.replica_collectives import at_first_rank, largest, replica_digest
+from ftruntime.train.model.replica_collectives import at_first_rank, distinct, largest, replica_digest
 from ftruntime.train.model.shards import Shards
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
 
 from ._miscount import is_miscounted
+from ._object_names import dicts_in, edits_since, objects_in
 from .changes import SHARED_SETTINGS, Change, config_changes, listed, script_changes
 from .decision import Start, decide, new_run
 from .found import Found, all_published, published
@@ -125,6 +139,7 @@ class Resumption:
         self.stateless = False
         self.has_initial_weights = False  # whether it has loaded them
         self.description = b""  # set by ``describe``
+        self.warnings: list[str] = []  # about what a new run does not take from its checkpoint
         self.key = ""  # likewise; see ``Run.key``
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
@@ -241,7 +256,7 @@ class Resumption:
         while True:
             found = self._look()
             run = found.run
-            disputed = found.running and run and (self._changes(run, Scope.SHARED) or self._constants(run))
+            disputed = found.running and run and (self._changes(run, Scope.SHARED) or self._is_outdated(run))
             if not disputed or leaders_answer(me.store, checked_token(me.token), self.config.job):
                 return found
             if not told:
@@ -365,6 +380,13 @@ class Resumption:
             return []
         return self._program.edited_constants(run.program)
 
+    def _is_outdated(self, run: Run) -> bool:
+        """Whether the script has other constants, tensors or names of objects than the states of ``run``."""
+        then, now = ({*objects_in(one), *dicts_in(one)} for one in (run.script or {}, self._script.values))
+        is_renamed = bool(run.script) and then != now
+        has_tensors = not (run.program and run.program.tensors) or self._has_tensors_of(run)
+        return is_renamed or not has_tensors or bool(self._constants(run))
+
     def _has_layout_of(self, run: Run) -> bool:
         return (run.script or {}).get(LAYOUT) == self._script.values.get(LAYOUT)
 
@@ -407,8 +429,9 @@ class Resumption:
                 raise ConfigError(f"{path} is no checkpoint: name one, the newest there is {other}")
             self._begin_with(path, origin_of(path), run_of(path))
         except BadCheckpoint as error:
-            remedy = "if it is damaged, restore it or begin with an older one"
-            raise ConfigError(f"the job cannot begin with {path}: {error}; {remedy}") from None
+            is_intact = at_first_rank(me.position, lambda: _is_intact(path))
+            remedy = "" if is_intact else "; if it is damaged, restore it or begin with an older one"
+            raise ConfigError(f"the job cannot begin with {path}: {error}{remedy}") from None
 
     def _begin_with(self, path: Path, origin: Origin, run: Run | None) -> None:
         """Start from the checkpoint at ``path``. This either resumes the job without its store, or branches
@@ -442,7 +465,9 @@ class Resumption:
         if loaded:
             run = replace(run, script=self._script.before_edit(trained=run.config.origin.step > 0))
         changed = {change.kind for change in self._changes(run)}
-        is_outdated = bool(self._constants(run)) or (not running and self._is_miscounted(run))
+        is_outdated = (
+            self._is_outdated(run) or bool(self.warnings) or (not running and self._is_miscounted(run))
+        )
         decision = decide(self._found, changed, is_outdated, self._has_tensors_of(run))
         if decision.start is Start.MISFIT:
             raise MisfitError(
@@ -480,9 +505,11 @@ class Resumption:
         me, decision = self._me, new_run(head, run)
         path = self._folder(run.config) / decision.checkpoint
         try:
-            self._continue_from(path, decision.origin, run, own=True)
+            self._continue_from(path, decision.origin, run, own=True, has_ended=head.finished)
         except BadCheckpoint as error:
-            is_damaged = at_first_rank(me.position, lambda: _is_damaged(path))
+            if at_first_rank(me.position, lambda: _is_intact(path)):
+                raise
+            is_damaged = at_first_rank(me.position, lambda: _is_mounted(path))
             if is_damaged and head.checkpoints and self._requested.on_unreadable == "skip":
                 if me.position == 0:
                     say(f"replica {me.replica} skips checkpoint {path.name} (on_unreadable): {error}")
@@ -500,10 +527,42 @@ class Resumption:
             say(f"replica {replica} does not change {listed(changes)} until the whole job starts again")
         self.config = replace(self.config, **{name: getattr(run.config, name) for name in SHARED_SETTINGS})
 
-    def _continue_from(self, path: Path, origin: Origin, run: Run | None, own: bool) -> None:
+    def _continue_from(
+        self, path: Path, origin: Origin, run: Run | None, own: bool, has_ended: bool = False
+    ) -> None:
         """Begin a new run from checkpoint ``path`` of ``run``. ``own`` says whether this job wrote it."""
         me = self._me
-        script = self._script
+        # A run that had nothing to train is an earlier stage of a requeued script, or an export. Its copy may
+        # lack what the last step was trained with, such as an average or the moments of thawed layers.
+        is_copy = has_ended and path.name == INITIAL and origin.step > 0
+        original = at_first_rank(me.position, lambda: _original_of(path, origin.step)) if is_copy else None
+        source, writer = original or (path, run)
+        try:
+            self._load(source, origin.step, writer, own)
+        except OtherState as error:
+            raise MisfitError(
+                f"the script does not fit the checkpoint of step {origin.step}: {error}"
+            ) from None
+        # In a shared place, a job whose folder is lost may have to continue as a branch.
+        keeps_skips = self._is_own(path)
+        if origin.skips and me.position == 0:
+            count = sample_count(origin.skips)
+            fate = "stay skipped" if keeps_skips else "that the other job skips are trained in this one"
+            inform(f"replica {me.replica}: {count} samples {fate}")
+        self._set_origin(origin if keeps_skips else replace(origin, skips=()))
+        if run is not None:
+            self._source, self._source_path = run, path
+            self.config = replace(self.config, random_key=run.config.random_key or run.config.initial_digest)
+        if own:
+            self._previous = run
+            self._number = 1 if run is None else run.number + 1
+            self._began_with = "" if run is None else run.began_with
+        else:
+            self._began_with = path.name
+
+    def _load(self, path: Path, step: int, run: Run | None, own: bool) -> None:
+        """Load the checkpoint ``path`` of ``run``, and apply the script's edits to it."""
+        me, script = self._me, self._script
         if own and (run is None or not self._has_tensors_of(run)):
             refuse_other_model(self._trainee, path, NEW_JOB)
         recorded_layout = None if run is None else (run.script or {}).get(LAYOUT)
@@ -523,34 +582,47 @@ class Resumption:
         before = None if run is None else run.script
         constants = self._constants(run)
         kept = self._program.keeping(constants) if self._program and constants else contextlib.nullcontext()
-        with script.loading(before or {}), kept:
-            loaded = load_state(self._trainee, path, me.position, me.ranks, all_buffers, other_mesh)
-        if run is not None and self._has_tensors_of(run):
+        has_tensors = run is not None and self._has_tensors_of(run)
+        found = edits_since(before, self._trainee, step, has_tensors)
+        try:
+            with script.loading(before or {}), kept:
+                at = path, me.position, me.ranks
+                loaded = load_state(self._trainee, *at, all_buffers, other_mesh, edits=found)
+        except OtherState:
+            if not own:  # it may leave out a part of the model, so this is asked only now
+                refuse_other_model(
+                    self._trainee, path, "give the script the checkpoint's model", is_part=True
+                )
+            raise
+        if has_tensors:
             self.loaded = loaded
+        self._note(found)
         edits = script_changes(before or script.before_edit(trained=True), script.values)
-        script.impose({change.name for change in edits}, origin.step)
+        script.impose({change.name for change in edits}, step, found)
         if me.position == 0:
             verb = "continues" if own else "begins"
-            inform(f"replica {me.replica}: the job {verb} at step {origin.step}, from {path}")
+            inform(f"replica {me.replica}: the job {verb} at step {step}, from {path}")
         self._announce(([] if run is None else config_changes(run.config, self._requested)) + edits)
         if constants and me.position == 0:
             inform(f"replica {me.replica}: the job takes the script's new values of buffer {some(constants)}")
-        # In a shared place, a job whose folder is lost may have to continue as a branch.
-        keeps_skips = self._is_own(path)
-        if origin.skips and me.position == 0:
-            count = sample_count(origin.skips)
-            fate = "stay skipped" if keeps_skips else "that the other job skips are trained in this one"
-            inform(f"replica {me.replica}: {count} samples {fate}")
-        self._set_origin(origin if keeps_skips else replace(origin, skips=()))
-        if run is not None:
-            self._source, self._source_path = run, path
-            self.config = replace(self.config, random_key=run.config.random_key or run.config.initial_digest)
-        if own:
-            self._previous = run
-            self._number = 1 if run is None else run.number + 1
-            self._began_with = "" if run is None else run.began_with
-        else:
-            self._began_with = path.name
+
+    def _note(self, edits: Edits) -> None:
+        """Keep the warnings of all ranks, which differ between pipeline stages."""
+        self.warnings = list(dict.fromkeys(line for held in distinct(edits.warnings) for line in held.value))
+
+    def warn_of_edits(self) -> None:
+        """Print ``warnings`` in one of the replicas that begin the run. Any of them may come too late."""
+        me = self._me
+        if me.position or not self.warnings:
+            return
+        with contextlib.suppress(OSError):
+            if me.checkpoints is not None and me.replicas > 1:
+                start = repr((self.job_id, me.token, self.config.replaces, self.config.origin, self.warnings))
+                folder = me.checkpoints / "starts" / f"edits-{zlib.crc32(start.encode()):08x}"
+                if within(JOIN_S, partial(_first_to_claim, folder, me)) != me.replica:
+                    return
+        for warning in self.warnings:
+            say(warning)
 
     def _is_own(self, path: Path) -> bool:
         checkpoints = self._me.checkpoints
@@ -600,11 +672,17 @@ class Resumption:
         try:
             if not self._has_tensors_of(run):
                 refuse_other_model(self._trainee, path, NEW_JOB)
-            with self._script.naming_objects(run.script or {}):
-                load_state(trainee, path, me.position, me.ranks, all_buffers=True, held=held, defers=defers)
+            # Without the settings of the run, only its state shows that the script has other objects.
+            edits = None if run.script else edits_since(None, trainee, run.config.origin.step)
+            load_state(trainee, path, me.position, me.ranks, True, held=held, defers=defers, edits=edits)
         except BadCheckpoint as error:
             if not needed:
                 return False
+            if isinstance(error, OtherState):
+                raise MisfitError(
+                    f"replica {me.replica} does not fit the job's initial state: {error}; undo that, or stop "
+                    "the job and start all replicas with the edit"
+                ) from None
             if not self._has_tensors_of(run):  # or the run, of an earlier release, does not say
                 raise ConfigError(
                     f"replica {me.replica} needs the job's initial state: restore {error}"
@@ -615,6 +693,8 @@ class Resumption:
             return False
         self.stateless |= bool(largest(trainee.content.optimizer.unread is not None))
         self.has_initial_weights = True
+        if edits is not None:
+            self._note(edits)
         trainee.content.commit()
         return True
 
@@ -784,13 +864,34 @@ class Resumption:
         return unstored
 
 
-def _is_damaged(checkpoint: Path) -> bool:
-    """Whether ``checkpoint`` is damaged, and not of another model or on a volume that this host lacks."""
+def _is_intact(checkpoint: Path) -> bool:
+    """Whether ``checkpoint`` has all its checksums, or a format that only a newer release can verify."""
+    with contextlib.suppress(OSError, BadCheckpoint):
+        if format_of(files_of(checkpoint)).format > FORMAT:
+            return True
+    return not damage(checkpoint)
+
+
+def _is_mounted(checkpoint: Path) -> bool:
     try:
-        check_format(checkpoint)
-        return bool(damage(checkpoint)) and checkpoint.parent.exists()
-    except (OSError, BadCheckpoint):
+        return checkpoint.parent.exists()
+    except OSError:
         return False
+
+
+def _original_of(initial: Path, step: int) -> tuple[Path, Run] | None:
+    """Return the checkpoint of ``step`` of which ``initial`` is a copy, and its run, if that is whole."""
+    with contextlib.suppress(OSError, BadCheckpoint):
+        for path in reversed(earlier_checkpoints(initial.parent)):
+            if step_in(path) == step and is_restorable(path) and (run := run_of(path)):
+                return path, run
+    return None
+
+
+def _first_to_claim(starts: Path, me: Environment) -> int:
+    file = mark_start(starts, me).with_name("replica.json")
+    create_note(file, me.replica)
+    return read_note(file, int) or 0
 
 
 def _older_model_digest(trainee: TorchTrainee) -> str:

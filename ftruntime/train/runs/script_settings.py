@@ -7,21 +7,20 @@ two are told apart by comparing what the script sets now with what it set when t
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import copy
 import hashlib
 import inspect
 import warnings
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.membership.failure_report import MisfitError
+from ftruntime.train.checkpoints._edits import Edits
 from ftruntime.train.model.replica_collectives import Held, distinct, distinct_each
-from ftruntime.train.state._object_pairs import SAME_OBJECTS, SCALER_KEY, OtherObjects
 from ftruntime.train.state.objects import StateObject
 from ftruntime.train.state.optimizers import options, plain_rates, set_options
 from ftruntime.train.state.plain_values import unpack
@@ -59,6 +58,7 @@ class ScriptSettings:
         self._fresh = [copy.deepcopy(scheduler.state_dict()) for scheduler in self._targets]
         # The steps of the checkpoint's schedulers, if others replace them.
         self._reached: list[int | None] = []
+        self._before: Mapping[str, str] = {}  # the settings of the loaded run
         given = {name: shown(value) for name, value in more.items()} | _structure(trainee)
         if (rates := _sampled_rates(trainee, schedule)) != _sampled_rates(trainee, schedule):
             given[_UNSTEADY] = "none"
@@ -87,6 +87,7 @@ class ScriptSettings:
         If that run used other scheduler classes, the script's schedulers cannot load the saved scheduler
         state. Only the number of steps that the old schedulers had taken is then kept.
         """
+        self._before = before
         classes = before.get(CLASSES, "")
         is_replaced = classes not in ("", self.values.get(CLASSES))
         replaced = {
@@ -99,47 +100,17 @@ class ScriptSettings:
         for one, stand_in in stand_ins.items():
             one.target = stand_in
         try:
-            with self.naming_objects(before):
-                yield
+            yield
         finally:
             for one, target in replaced.items():
                 one.target = target
         self._reached = [_steps_in(stand_ins[one]) for one in self._schedulers if is_replaced]
 
-    @contextlib.contextmanager
-    def naming_objects(self, before: Mapping[str, str]) -> Iterator[None]:
-        """Raise MisfitError if the block cannot load a run's state because that has other objects. Only the
-        run's settings ``before`` know their names."""
-        then, now = _objects_in(before), _objects_in(self.values)
-        try:
-            yield
-            # Objects load by position, so they may be renamed, and a scheduler may be replaced.
-            if then - now and any(map(self._has_foreign_keys, now - then - self.scheduler_names)):
-                raise OtherObjects(SAME_OBJECTS)
-            for name in now - then if _scalers_in(before) else ():
-                if SCALER_KEY in _plain_entries(self._trainee).get(name, ()):  # a new dict in its place
-                    raise OtherObjects(SAME_OBJECTS)
-        except (OtherObjects, BadCheckpoint, KeyError) as error:  # the last is from a ``load_state_dict``
-            # Tensors are stored under the names of their objects, so no checkpoint has those of a new one.
-            with_tensors = {one.name for one in self._trainee.content.objects if one.parts}
-            is_cause = with_tensors & (now - then) if isinstance(error, BadCheckpoint) else then != now
-            if before and is_cause:
-                raise MisfitError(
-                    f"the checkpoint has the objects [{', '.join(sorted(then))}], and the script "
-                    f"[{', '.join(sorted(now))}]: {SAME_OBJECTS}"
-                ) from None
-            raise
-
-    def _has_foreign_keys(self, name: str) -> bool:
-        """Whether loading has replaced all keys that the script gave to the object ``name`` with others."""
-        own, loaded = self._objects.get(name), _plain_entries(self._trainee).get(name)
-        return bool(own and loaded and own.keys().isdisjoint(loaded))
-
-    def impose(self, changed: Collection[str], step: int) -> None:
+    def impose(self, changed: Collection[str], step: int, found: Edits | None = None) -> None:
         """Overwrite the ``changed`` settings in the loaded state of ``step`` with the script's values.
 
         If the schedule has changed, the new schedule is advanced by as many steps as the old one had taken.
-        Raises ConfigError.
+        ``found`` says which objects and parameter groups are new. Raises ConfigError.
         """
         trainee = self._trainee
         keys = {name.removeprefix(OPTIMIZER) for name in changed if name.startswith(OPTIMIZER)}
@@ -153,23 +124,49 @@ class ScriptSettings:
                 one.load(own | unpack(one.values) | edits)
             elif edits:
                 one.load(unpack(one.values) | edits)
-        self._set_options(keys.__contains__)
+        groups = trainee.optimizers.param_groups
+        edited = (
+            self._edited_options(keys, found.sources) if found and found.sources else [keys] * len(groups)
+        )
+        for group, own, own_keys in zip(groups, self._options, edited, strict=True):
+            set_options(group, {key: own[key] for key in own if key in own_keys})
+        added = set(trainee.scheduler_names).intersection(found.added if found else ())
+        reschedule |= bool(added or (found and found.sources))
         if CLASSES in changed or (reschedule and self._schedulers):
-            rates = [options(group).get("lr") for group in trainee.optimizers.param_groups]
-            self._replay_schedulers(step)
-            if self._follows_metric and "initial_lr" not in keys:  # no replay can find that rate again
-                for group, rate in zip(trainee.optimizers.param_groups, rates, strict=True):
+            rates = [options(group).get("lr") for group in groups]
+            self._replay_schedulers(step, added)
+            for group, rate, own_keys in zip(groups, rates, edited, strict=True):
+                if (
+                    self._follows_metric and "initial_lr" not in own_keys
+                ):  # no replay can find that rate again
                     set_options(group, {"lr": rate})
         trainee.content.commit()
+
+    def _edited_options(self, keys: set[str], sources: Sequence[int | None]) -> list[set[str]]:
+        """Return those of the changed ``keys`` in which each group differs from the one that it continues.
+        A new group's rate must not undo what training has done to the others'."""
+
+        def is_kept(key: str, own: Mapping[str, Any], source: int) -> bool:
+            with contextlib.suppress(ValueError, SyntaxError, IndexError):  # the text may be shortened
+                then = ast.literal_eval(self._before.get(OPTIMIZER + key, ""))
+                return bool(own.get(key) == (then[source] if isinstance(then, list) else then))
+            return False
+
+        return [
+            set(own) if source is None else {key for key in keys if not is_kept(key, own, source)}
+            for own, source in zip(self._options, sources, strict=True)
+        ]
 
     def _set_options(self, wanted: Callable[[str], bool]) -> None:
         for group, own in zip(self._trainee.optimizers.param_groups, self._options, strict=True):
             set_options(group, {key: value for key, value in own.items() if wanted(key)})
 
-    def _replay_schedulers(self, step: int) -> None:
-        """Reset the schedulers to how the script made them, and step them as often as the loaded ones."""
+    def _replay_schedulers(self, step: int, added: Collection[str]) -> None:
+        """Reset the schedulers to how the script made them, and step them as often as the loaded ones. Those
+        that are ``added`` to the Trainer get one step for each update."""
         schedulers = self._targets
         reached = self._reached or [_steps_in(scheduler.state_dict()) for scheduler in schedulers]
+        reached = [None if one.name in added else n for one, n in zip(self._schedulers, reached, strict=True)]
         self._set_options(_is_scheduled)
         counts = []
         for scheduler, fresh, last in zip(schedulers, self._fresh, reached, strict=True):
@@ -217,16 +214,6 @@ def _joined(texts: Iterable[str]) -> str:
     """Return the common value if all ``texts`` are equal, and otherwise a shortened list of them."""
     every = list(texts)
     return every[0] if len(set(every)) == 1 else _shortened(f"[{', '.join(every)}]")
-
-
-def _scalers_in(settings: Mapping[str, str]) -> list[str]:
-    return [name.rpartition(".")[0] for name in settings if name.endswith(f".{SCALER_KEY}")]
-
-
-def _objects_in(settings: Mapping[str, str]) -> set[str]:
-    """Return the names of the schedulers and the script's own objects that ``settings`` describe."""
-    names = (name.removeprefix(KEYS_OF) for name in settings if "." in name or name.startswith(KEYS_OF))
-    return {name.partition(".")[0] for name in names} - set(_scalers_in(settings))
 
 
 def _is_scheduled(key: str) -> bool:

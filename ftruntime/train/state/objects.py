@@ -97,6 +97,9 @@ class StateObject:
         """The tracked object's own tensors at the last ``commit``; ``parts`` may hold copies of them."""
         return [tensor for tensor, _ in self._read.values()]
 
+    def original(self, key: str) -> Tensor:
+        return self._read[key][0]
+
     def is_written(self) -> bool:
         """Whether a tensor has another version than at ``commit``. It runs none of the object's code."""
         return any(tensor._version != version for tensor, version in self._read.values())
@@ -170,6 +173,13 @@ def _mutables(value: Any, key: str) -> Iterator[tuple[str, Any]]:
         is_copied = isinstance(item, Tensor) and not local(item).is_contiguous() and 0 not in item.stride()
         if isinstance(item, dict | list) or is_array or is_copied:
             yield name, item
+
+
+def tensor_keys(values: Any) -> set[str]:
+    """Return where an object's plain ``values`` stand for tensors, as what follows its name in a key."""
+    keys: set[str] = set()
+    _mapped(values, "", lambda key, value: keys.add(key) if value in (TENSOR, ARRAY) else None)
+    return keys
 
 
 def same(one: Tensor, other: Tensor) -> bool:

@@ -11,8 +11,9 @@ for torch's optimizers. It is empty in a job's initial state, and also in traine
 
 from __future__ import annotations
 
+import copy
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from operator import is_not
 from typing import Any
 
@@ -27,11 +28,15 @@ from ._unread_moments import LazyEntry, UnreadMoments, plain_entry
 from .optimizer_cells import Cell, Cells
 from .optimizer_trial import Trial, address_of, is_laid_out_like, slot_key
 from .optimizers import Optimizers, Options, options, set_options
-from .outlines import Outline
+from .outlines import Outline, tensors_in
 from .plain_values import pack
 from .state_tensor import PER_RANK, Part
 
 VALUES_NAME = "the optimizer's numbers"
+OTHER_OPTIMIZER = (
+    "give the Trainer the optimizer as it was; for another, export the checkpoint's weights, and begin a "
+    "job with them in another folder"
+)
 
 
 class OptimizerState:
@@ -67,6 +72,7 @@ class OptimizerState:
         self._slots = trial.slots
         self._numbers = trial.numbers
         self._layouts = trial.layouts
+        self._trial_outlines = trial.outlines
         self._has_own_counters = trial.has_own_counters
         self._initial = self._outlines = trial.initial
         self._usual = {c: o for c, o in trial.initial.items() if not self._cells.is_state(c)} | trial.usual
@@ -249,6 +255,62 @@ class OptimizerState:
         self._undecided = values is None
         self._write(wanted | {Cell(*cell): outline for *cell, outline in unusual}, numbers)
 
+    def made_options(self) -> list[Options]:
+        """Return the hyperparameters that the script has given to each group, without those of a trial."""
+        groups = zip(self._optimizers.param_groups, self._group_keys, strict=True)
+        return [
+            {key: value for key, value in options(group).items() if key in keys} for group, keys in groups
+        ]
+
+    def fitted(self, values: Any, thawed: Collection[Tensor], sources: Sequence[int | None]) -> Any:
+        """Return ``values`` for ``load``, although their script has trained other parameters or had other
+        groups, and so has numbered its slots and tables otherwise. Raises ConfigError.
+
+        thawed:   the parameters that begin with the state that the script has made, which is usually none
+        sources:  the stored group of each parameter group; empty if each is its own
+        """
+        absent, unusual = ([], []) if values is None else values[VALUES_NAME]
+        known = {**self._trial_outlines, **self._initial}
+        of_parameter: dict[tuple[int, Any], list[Cell]] = {}
+        for cell in known:
+            of_parameter.setdefault(cell[1:], []).append(cell)
+        tables = len(self._cells.tables())
+        first_group = self._cells.state_tables + len(self._cells.holders)
+
+        def own_cells(cell: Cell) -> list[Cell]:
+            if sources and cell.table >= first_group and tables == first_group + len(sources):
+                groups = (at for at, source in enumerate(sources) if source == cell.table - first_group)
+                return [cell._replace(table=first_group + at) for at in groups]
+            if cell.parameter >= 0:  # an optimizer may have been put before its own
+                return [cell] if cell in known else of_parameter.get(cell[1:], [])[:1]
+            return [cell] if cell.table < tables else []
+
+        gone = {own for cell in absent for own in own_cells(Cell(*cell))}
+        found = {own: self._renumbered(own, o) for *cell, o in unusual for own in own_cells(Cell(*cell))}
+        for cell in known:
+            if cell.parameter >= 0 and self._cells.params[cell.parameter] in thawed:
+                gone.discard(cell)
+                found.pop(cell, None)
+                if cell in self._initial:
+                    found[cell] = self._initial[cell]
+                else:
+                    gone.add(cell)
+        content = [sorted(map(list, gone), key=repr), [[*cell, outline] for cell, outline in found.items()]]
+        return {VALUES_NAME: content}
+
+    def _renumbered(self, cell: Cell, outline: Outline) -> Outline:
+        seen = [self._initial.get(cell), *self._trial_outlines.get(cell, ())]
+        numbers = {place: tensor[1] for one in seen for place, tensor in tensors_in(one)}
+        outline = copy.deepcopy(outline)
+        for place, tensor in tensors_in(outline):
+            if place not in numbers:
+                raise ConfigError(
+                    f"the checkpoint has optimizer state of {self._cells.label(cell)} that the script's "
+                    f"{self._optimizers.name} does not keep: {OTHER_OPTIMIZER}"
+                )
+            tensor[1] = numbers[place]
+        return outline
+
     def _write(self, wanted: dict[Cell, Outline], numbers: Sequence[Options]) -> None:
         self._cells.write(wanted, self._outlines, self._tensor)
         for group, keys, given in zip(self._optimizers.param_groups, self._group_keys, numbers, strict=True):
@@ -271,10 +333,7 @@ class OptimizerState:
             self._undecided = False
             self.values = self._packed(self._outlines)
         if resets:
-            groups = zip(self._optimizers.param_groups, self._group_keys, strict=True)
-            self._write(
-                self._initial, [{k: v for k, v in options(g).items() if k in keys} for g, keys in groups]
-            )
+            self._write(self._initial, self.made_options())
         return resets
 
     def release_placeholders(self, being_copied: bool, is_plain_step: bool) -> None:

@@ -78,6 +78,7 @@ class Trial:
     slots:             one record for each optimizer tensor; ``numbers`` maps a ``slot_key`` to its index
     layouts:           the order of each such tensor's dimensions in memory
     initial, last:     descriptions of the optimizers' entries before the first step and after the last
+    outlines:          each entry's descriptions after all steps
     usual:             descriptions of the parameters' states that had the same tensors in every step
     only_tensors:      whether ``usual`` covers the states of all parameters
     added:             for each parameter group, the numeric options that the first step has added to it
@@ -91,7 +92,7 @@ class Trial:
         self.slots: list[Slot] = []
         self.numbers: dict[tuple[Any, ...], int] = {}
         self.layouts: list[list[list[int]]] = []
-        self._outlines: dict[Cell, list[Outline]] = {}
+        self.outlines: dict[Cell, list[Outline]] = {}
         self._fills: dict[int, Tensor | float] = {}
         self._spare: dict[int, Tensor] = {}  # tensors of the trial step that can serve as placeholders
         self._in_parts = optimizers.is_adam_on_cpu
@@ -154,7 +155,7 @@ class Trial:
         self._check_helpers()
         self.last = self._read(seen)
         for cell, outline in self.last.items():
-            self._outlines.setdefault(cell, []).append(outline)
+            self.outlines.setdefault(cell, []).append(outline)
 
     def _step_in_parts(self, gradient: Callable[[Tensor], Tensor]) -> None:
         """Step and restore a few parameters at a time, which needs no copy of all. They keep the optimizer's
@@ -290,10 +291,10 @@ class Trial:
                     local(slot.tensor).fill_(fill)
         self.usual = {
             cell: outlines[0]
-            for cell, outlines in self._outlines.items()
+            for cell, outlines in self.outlines.items()
             if self._cells.is_state(cell) and _always_the_same_tensors(outlines)
         }
-        states = Counter(map(self._cells.is_state, self._outlines))
+        states = Counter(map(self._cells.is_state, self.outlines))
         self.only_tensors = len(self.usual) == states[True]
 
 

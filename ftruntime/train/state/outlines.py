@@ -11,7 +11,7 @@ import copy
 import enum
 import random
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final, TypeAlias
 
@@ -26,6 +26,20 @@ IMMUTABLE: Final = (torch.dtype, torch.device, torch.Size, enum.Enum, type, Func
 
 Outline: TypeAlias = Any
 TensorNumber: TypeAlias = Callable[[str, Tensor], int]
+
+
+def tensors_in(outline: Outline, place: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], list[int]]]:
+    """Yield each ``[TENSOR, number]`` in ``outline``, after the keys and indices that lead to it."""
+    if type(outline) is not list:
+        return
+    if outline[0] == TENSOR:
+        yield place, outline
+    elif outline[0] == DICT:
+        for key, item in zip(outline[2::2], outline[3::2], strict=True):
+            yield from tensors_in(item, (*place, repr(key)))
+    elif outline[0] in (LIST, TUPLE, DEQUE):
+        for at, item in enumerate(outline):
+            yield from tensors_in(item, (*place, at))
 
 
 class NoOutline(Exception):

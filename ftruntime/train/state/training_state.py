@@ -8,7 +8,7 @@ object's state_dict and, after the first update, the optimizers' counters and th
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -20,7 +20,6 @@ from ftruntime.train.membership.failure_report import final_refusals
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors
 
-from ._object_pairs import paired
 from .buffers import Buffers
 from .json_values import from_json, is_json
 from .objects import StateObject
@@ -32,6 +31,31 @@ from .state_tensor import PER_RANK, Part
 VALUES: Final = "numbers of optimizer and schedulers"
 LAST_UPDATE: Final = "the last update of the job"
 VALUES_BYTES: Final = 64 << 10
+RENAME: Final = "undo that, or give the object another name in state=, so that it begins anew"
+
+
+class PlainValues(NamedTuple):
+    """The decoded block of non-tensor values.
+
+    numbers:  the hyperparameters of each parameter group
+    states:   the values of each object, in the order of the objects
+    """
+
+    numbers: list[Any]
+    states: list[Any]
+    optimizer: Any
+    last_update: Any
+
+    @classmethod
+    def of(cls, values: Bytes) -> PlainValues:
+        numbers, *states = _unpacked(values)
+        last_update = states.pop() if states and _has(states[-1], LAST_UPDATE) else None
+        optimizer = states.pop() if states and _has(states[-1], VALUES_NAME) else None
+        return cls(numbers, states, optimizer, last_update)
+
+    def packed(self) -> bytes:
+        parts = [self.numbers, *self.states, *filter(None, [self.optimizer, self.last_update])]
+        return _joined([pack(part, VALUES) for part in parts])
 
 
 class State:
@@ -137,8 +161,7 @@ class State:
         ]
         if with_last_update and self.last_update is not None:
             parts.append(pack({LAST_UPDATE: self.last_update}, LAST_UPDATE))
-        content = pack(list(filter(None, parts)), VALUES)
-        return len(content).to_bytes(4, "little") + content
+        return _joined(parts)
 
     def commit(self) -> None:
         """Record the current values of optimizers, buffers and script objects. Call it after each update."""
@@ -171,9 +194,8 @@ class State:
     def installed(self) -> None:
         """Reload optimizers, buffers and script objects after a catch-up or restore has overwritten the
         state."""
-        numbers, *states = _unpacked(self.values)
-        self.last_update = states.pop()[LAST_UPDATE] if states and _has(states[-1], LAST_UPDATE) else None
-        of_optimizer = states.pop() if states and _has(states[-1], VALUES_NAME) else None
+        numbers, states, of_optimizer, last_update = PlainValues.of(self.values)
+        self.last_update = last_update and last_update[LAST_UPDATE]
         groups = self._optimizers.param_groups
         with final_refusals():
             if len(numbers) != len(groups):
@@ -181,8 +203,18 @@ class State:
                     f"the checkpoint has {len(numbers)} parameter groups, and the script {len(groups)}: give "
                     "the Trainer the same optimizer"
                 )
-            for one, values in paired(self.objects, states):
-                one.load(values)
+            if len(states) != len(self.objects):
+                raise ConfigError(
+                    f"the job has {len(states)} objects, and the script {[o.name for o in self.objects]}: "
+                    "give the Trainer the same scheduler, state and kind of data"
+                )
+            for one, values in zip(self.objects, states, strict=True):
+                try:
+                    one.load(values)
+                except KeyError as error:
+                    raise ConfigError(
+                        f"{one.name} needs the key {error}, which its stored values lack: {RENAME}"
+                    ) from error
         self.optimizer.load(of_optimizer, numbers)
         if self._buffers is not None:
             self._buffers.restore()
@@ -249,6 +281,11 @@ def unpack_values(values: Bytes) -> list[Any]:
     return [
         entry for entry in _unpacked(values) if not (_has(entry, VALUES_NAME) or _has(entry, LAST_UPDATE))
     ]
+
+
+def _joined(parts: list[bytes]) -> bytes:
+    content = pack(list(filter(None, parts)), VALUES)
+    return len(content).to_bytes(4, "little") + content
 
 
 def _has(entry: Any, name: str) -> bool:
