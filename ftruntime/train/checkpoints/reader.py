@@ -36,7 +36,7 @@ from .shard_search import ShardSearch, Stage
 from .tensor_files import has_block_sums, is_stored_as, pieces_of, read_object, read_pieces
 
 EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of each rank
-GROUP_KEY = re.compile(r"optimizer\.(param_groups\w*)\.(\d+)\.params")
+GROUP_KEY = re.compile(r"optimizer\.(param_groups\w*)\.(\d+)\.(params|lr)")
 # Saving or training without a process group is intended here.
 warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable|uninit)", UserWarning)
 
@@ -129,8 +129,10 @@ class CheckpointReader:
         with _reading(self._folder):
             for place, entry in self.index(near).storage_data.items():
                 if named := GROUP_KEY.fullmatch(place.fqn):
-                    self._verify_files([entry])
-                    stages.setdefault(named[1], {})[int(named[2])] = read_object(self._folder, entry)
+                    names = stages.setdefault(named[1], {}).setdefault(int(named[2]), [])  # it may have none
+                    if named[3] == "params":
+                        self._verify_files([entry])
+                        names += read_object(self._folder, entry)
         return [[groups.get(at, []) for at in range(max(groups) + 1)] for groups in stages.values()]
 
     def _verify_files(self, entries: Iterable[Any]) -> None:
