@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.checkpoints._edits import Edits
+from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.replica_collectives import Held, distinct, distinct_each
 from ftruntime.train.state.objects import StateObject
 from ftruntime.train.state.optimizers import options, plain_rates, set_options
@@ -180,7 +181,9 @@ class ScriptSettings:
                         if (turn + 1) * count // most > turn * count // most:
                             scheduler.step()
             except ValueError as error:
-                raise ConfigError(f"the changed schedule does not reach step {step}: {error}") from None
+                raise MisfitError(
+                    f"the changed schedule does not reach step {step} ({error}): make it longer"
+                ) from None
 
 
 def update_settings(trainee: TorchTrainee, schedule: Schedule | None, step: int) -> dict[str, str]:
