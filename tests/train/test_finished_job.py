@@ -117,11 +117,11 @@ def count_updates(folder, until, replicas=1, rate=1.0, ends=None, has_schedule=F
         scheduler = CosineAnnealingLR(optimizer, until, eta_min=rate) if has_schedule else None
         job = Trainer(model, optimizer, DataLoader(range(999)), scheduler=scheduler, **options)
         for step in job.steps(until):
-            if step.number >= 4 and ends:
+            if step.number == 4 and ends:
                 while ends == signal.SIGKILL and not recorded(folder / "checkpoints"):
                     time.sleep(0.05)
                 os.kill(os.getppid() if ends == signal.SIGTERM else os.getpid(), ends)
-                time.sleep(0.1)
+            time.sleep(0.1 * (bool(ends) and step.number >= 4))
             for _ in step:
                 step.backward(-model["updates"].sum() / rate)
         if job.is_main:
