@@ -7,11 +7,11 @@ two are told apart by comparing what the script sets now with what it set when t
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import copy
 import hashlib
 import inspect
+import re
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -148,10 +148,9 @@ class ScriptSettings:
         A new group's rate must not undo what training has done to the others'."""
 
         def is_kept(key: str, own: Mapping[str, Any], source: int) -> bool:
-            with contextlib.suppress(ValueError, SyntaxError, IndexError):  # the text may be shortened
-                then = ast.literal_eval(self._before.get(OPTIMIZER + key, ""))
-                return bool(own.get(key) == (then[source] if isinstance(then, list) else then))
-            return False
+            then = self._before.get(OPTIMIZER + key, "")  # see ``_joined``
+            of_groups = re.findall(r"\([^)]*\)|[^][, ]+", then.partition("...")[0])
+            return repr(own.get(key)) in (of_groups[source : source + 1] if then.startswith("[") else [then])
 
         return [
             set(own) if source is None else {key for key in keys if not is_kept(key, own, source)}
