@@ -122,17 +122,18 @@ class Edits:
         folders = {key[:at] for key in stored for at, letter in enumerate(key) if letter == "."}
         parts = content.optimizer.parts
         own = [".".join(part.path).removeprefix(f"{PER_RANK}.") for part in parts]
+        names: Mapping[Any, str] = content.param_names
         thawed: dict[Tensor, str] = {}
         for key, part, owner in zip(own, parts, content.optimizer.owners, strict=True):
             if key in stored:
                 continue
-            if owner not in content.param_names or key.removesuffix(f".{part.path[-1]}") in folders:
+            if owner not in names or key.removesuffix(f".{part.path[-1]}") in folders:
                 raise OtherState(
                     f"the script's {self._trainee.optimizers.name} needs {part.name}, which the checkpoint's "
                     f"optimizer did not keep: {OTHER_OPTIMIZER}"
                 )
             assert owner is not None
-            thawed[owner] = content.param_names[owner]
+            thawed[owner] = names[owner]
             self.new_paths.add(part.path)
         if thawed:
             self.warnings.append(

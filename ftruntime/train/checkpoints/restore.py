@@ -80,7 +80,8 @@ def load_state(
         reader = CheckpointReader(path)
         near, last = _share(reader, position, ranks)
         keys = edits.optimizer_keys(reader, range(near, max(last, near + 1))) if edits else []
-    values, is_edited = None, False
+    values: Bytes | None = None
+    is_edited = False
     if edits is not None:
         edits.share_keys(keys)
     with _failing_together():

@@ -178,7 +178,12 @@ def _mutables(value: Any, key: str) -> Iterator[tuple[str, Any]]:
 def tensor_keys(values: Any) -> set[str]:
     """Return where an object's plain ``values`` stand for tensors, as what follows its name in a key."""
     keys: set[str] = set()
-    _mapped(values, "", lambda key, value: keys.add(key) if value in (TENSOR, ARRAY) else None)
+
+    def note(key: str, value: Any) -> None:
+        if value in (TENSOR, ARRAY):
+            keys.add(key)
+
+    _mapped(values, "", note)
     return keys
 
 
