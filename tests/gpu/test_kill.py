@@ -67,6 +67,7 @@ def check_job(program, folder, layout, dtype, size, replicas):
         assert distance < TOLERANCES[dtype]
 
 
+@pytest.mark.forks
 def test_a_job_of_small_buckets_trains_like_the_plain_loop(program, tmp_path):
     check_job(program, tmp_path, "plain", "float32", "small", replicas=2)
 

@@ -6,21 +6,20 @@ import textwrap
 import pytest
 
 from tests.processes import free_port_pair
-from tests.released.forked_scripts import interpreter, slurm
+from tests.released.forked_scripts import FORKS, run_script, slurm
 from tests.stores.disk import small_disk
 from tests.stores.served import TOKEN
 
 from .operated import EVICTION, OperatedJob, saved_steps, script
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), FORKS]
 WIDTH = 17_000  # gives checkpoints of just under 1 MiB
 BAR = "__import__('tqdm').tqdm(job.steps(until=9))"
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module")  # so the gate sees that cheap tests share the dear ones' server
 def python():
-    with interpreter() as run:
-        yield run
+    return run_script
 
 
 @pytest.fixture
@@ -88,6 +87,7 @@ LAUNCH = "-m ftruntime.launch --replicas=1 --max-restarts=0 --checkpoints=volume
         ),
     ],
 )
+@pytest.mark.new_interpreters
 def test_a_traceback_is_printed_once_while_the_last_save_still_fails(job, command, around, parts):
     text = script(**{"steps": "job.steps(until=9)", "body": FAILING} | parts)
     (job.folder / "train.py").write_text(around.format(textwrap.indent(text, "    ")))

@@ -15,9 +15,9 @@ import pytest
 from ftruntime.checkpoints.catalogue import whole
 from tests.processes import free_port
 
-from .forked_scripts import interpreter, slurm
+from .forked_scripts import FORKS, run_script, slurm
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, FORKS]
 IMPORTS = """
 import os, random, signal, sys, tempfile, time, uuid
 from pathlib import Path
@@ -159,10 +159,9 @@ SWEEPS = {
 }
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module")  # so the gate sees that cheap tests share the dear ones' server
 def python():
-    with interpreter() as run:
-        yield run
+    return run_script
 
 
 def write(folder, around="{}", **parts):

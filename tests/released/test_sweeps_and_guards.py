@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from .forked_scripts import interpreter, slurm
+from .forked_scripts import FORKS, run_script, slurm
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, FORKS]
 # It passes over finished trials. The first start ends inside the second trial, or just before it.
 SWEEP = """
 import os, sys, types, numpy, torch, fthsdp
@@ -58,10 +58,9 @@ UNREADABLE = {
 SAVED_STEP = {"inside": "4", "between": "0"}
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module")  # so the gate sees that cheap tests share the dear ones' server
 def python():
-    with interpreter() as run:
-        yield run
+    return run_script
 
 
 def write_sweep(folder, spelling, more=""):
