@@ -33,7 +33,7 @@ CASES = (
 
 def serve() -> None:
     """Run the case of each number on standard input, and print its seconds and CPU seconds."""
-    command = command_for(JobShape(replicas=2, ranks_per_replica=1), ["train.py"])
+    command = command_for(JobShape(replicas=3, ranks_per_replica=1), ["train.py"])
     job = CrashTestJob(command=command, mock_gpu="h100:8", folder=EXAMPLE)
     with contextlib.closing(Servers()) as servers, contextlib.closing(ScheduledTest(job, servers)) as test:
         for line in sys.stdin:

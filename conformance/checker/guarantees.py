@@ -104,18 +104,26 @@ def _steps(seen: Evidence, has_held: bool) -> str:
     return f"{text}; {_counted(seen.aborts, 'retry', 'retries')}" if seen.aborts else text
 
 
-def gradients_line(seen: Evidence) -> str:
+def gradient_lines(seen: Evidence) -> list[str]:
     """Say how far the summed gradients were tied to the samples, in a job in which that has held."""
-    steps = seen.plain_loop_steps or seen.counted_steps
-    if not steps:
-        return "Not checked: whether the summed gradients are those of the assigned samples."
+
+    def sentence(text: str, steps: int) -> str:
+        return (
+            f"{text}."
+            if steps >= seen.commits
+            else f"{text} (checked for {steps:,} of {seen.commits:,} steps)."
+        )
+
+    lines = []
     if seen.plain_loop_steps:
-        text = "The placeholder weights equal those of a plain loop over the same samples"
-    else:
-        text = "Each gradient sum held the right number of samples; its values were not recomputed"
-    return (
-        f"{text}." if steps >= seen.commits else f"{text} (compared in {steps:,} of {seen.commits:,} steps)."
-    )
+        equal = "The placeholder weights equal those of a plain loop over the same samples"
+        lines.append(sentence(equal, seen.plain_loop_steps))
+    if seen.counted_steps:
+        counted = (
+            "Your script's gradient sums held the right number of samples; their values were not recomputed"
+        )
+        return [*lines, sentence(counted, seen.counted_steps)]
+    return [*lines, "Not checked: whether your script's gradient sums are those of the assigned samples."]
 
 
 def _recoveries(counts: Counts, seen: Evidence, has_held: bool) -> str:

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from conformance.checker._lost import rounds_text
-from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradients_line
+from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines
 from emulator.gpu.models import model_name
 from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
@@ -196,7 +196,8 @@ def check_job(rehearsal: Rehearsal, status: int) -> Checked:
             f"replica {replica} never trained again; if the job ended first, move the fault earlier"
         )
     firsts = [found.violations[0].message for found in verdict.result.invariants.values() if found.violations]
-    gradients = [] if firsts else [gradients_line(verdict.result.evidence)]
+    gradients = [] if firsts else gradient_lines(verdict.result.evidence)
+    result["caveats"] = [*result["caveats"], *gradients]
     return Checked(result, problems, firsts, gradients)
 
 

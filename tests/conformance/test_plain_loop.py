@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from conformance.checker import check
 from conformance.checker.exact_training import ELEMENTS, MODULUS, placeholder_gradient
+from conformance.checker.guarantees import Evidence, gradient_lines
 from emulator.rehearsal.small_shard import SmallShard
 from ftruntime.protocol.ledger import SampleRange
 
@@ -181,6 +182,19 @@ def test_a_sum_of_the_scripts_ranks_must_count_the_samples_that_were_loaded(chec
 def test_the_placeholders_of_an_earlier_release_are_not_compared(checked):
     result = checked(is_announced=False, gradient_bug=at(2, 3, lambda ranges: []))
     assert result.ok and result.evidence.plain_loop_steps == 0
+
+
+@pytest.mark.parametrize(
+    ("compared", "counted", "said"),
+    [
+        (8, 8, ["plain loop over the same samples.", "not recomputed."]),
+        (5, 0, ["5 of 8 steps).", "Not checked: "]),
+        (0, 8, ["not recomputed."]),
+    ],
+)
+def test_the_verdict_says_which_gradients_it_has_not_examined(compared, counted, said):
+    lines = gradient_lines(Evidence(commits=8, plain_loop_steps=compared, counted_steps=counted))
+    assert all(words in line for words, line in zip(said, lines, strict=True))
 
 
 @settings(derandomize=True, max_examples=30, deadline=None)

@@ -91,7 +91,7 @@ def test_a_script_that_cannot_start_is_started_once_and_fails_with_its_error(
         test(crashtest, "")
     folder = Path(re.search(r"output: (.*)\)", str(failure.value))[1]).parents[1]
     (output,) = folder.glob("*/output.txt")
-    assert 1 <= output.read_text().count("it starts\n") <= SHAPE.replicas
+    assert 1 <= output.read_text().count("it starts\n") <= 3  # once in each of the example's replicas
     shutil.rmtree(output.parent)
 
 
