@@ -106,24 +106,24 @@ def _steps(seen: Evidence, has_held: bool) -> str:
 
 def gradient_lines(seen: Evidence) -> list[str]:
     """Say how far the summed gradients were tied to the samples, in a job in which that has held."""
+    claims = {
+        "Placeholder ranks: the checker recomputed the weights from the samples, and they match": (
+            seen.plain_loop_steps
+        ),
+        "Your script's ranks: each all-reduce covered the right number of samples": seen.counted_steps,
+    }
+    return [
+        f"{claim}."
+        if steps >= seen.commits
+        else f"{claim} (checked for {steps:,} of {seen.commits:,} steps)."
+        for claim, steps in claims.items()
+        if steps
+    ]
 
-    def sentence(text: str, steps: int) -> str:
-        return (
-            f"{text}."
-            if steps >= seen.commits
-            else f"{text} (checked for {steps:,} of {seen.commits:,} steps)."
-        )
 
-    lines = []
-    if seen.plain_loop_steps:
-        equal = "The placeholder weights equal those of a plain loop over the same samples"
-        lines.append(sentence(equal, seen.plain_loop_steps))
-    if seen.counted_steps:
-        counted = (
-            "Your script's gradient sums held the right number of samples; their values were not recomputed"
-        )
-        return [*lines, sentence(counted, seen.counted_steps)]
-    return [*lines, "Not checked: whether your script's gradient sums are those of the assigned samples."]
+def untested_gradients(seen: Evidence) -> str:
+    """Name what nothing has checked about the gradients of the ranks that ran the script."""
+    return "your gradients' values" if seen.counted_steps else "your gradients' values and sample counts"
 
 
 def _recoveries(counts: Counts, seen: Evidence, has_held: bool) -> str:
@@ -138,7 +138,9 @@ def _recoveries(counts: Counts, seen: Evidence, has_held: bool) -> str:
             clauses.append(f"state {equal}")
         elif seen.model_positions:
             placeholders = _counted(seen.positions - seen.model_positions, "placeholder")
-            clauses.append(f"state {equal} ({_counted(seen.model_positions, 'real shard')}, {placeholders})")
+            clauses.append(
+                f"state {equal} ({_counted(seen.model_positions, 'real shard')} and {placeholders} each)"
+            )
         else:
             clauses.append(f"state of a placeholder model {equal}")
     if seen.unreturned:
@@ -151,7 +153,7 @@ def _samples(seen: Evidence, has_held: bool) -> str:
     text = f"{seen.samples:,} {'positions in a stream' if seen.is_stream else 'samples'}"
     text += f", each {'trained' if is_fed else 'assigned'} once" if has_held else ""
     if seen.lacks_loaders and seen.fed_samples:
-        text += f"; your script's ranks loaded {seen.fed_samples:,} of them"
+        text += f"; your script's ranks loaded their {seen.fed_samples:,}"
     elif seen.fed_samples and not (is_fed or seen.is_stream):
         text += f"; {seen.fed_samples:,} were checked per rank, the rest per replica"
     elif not (is_fed or seen.is_stream):

@@ -205,14 +205,17 @@ def untested(parts: Collection[str]) -> list[str]:
     return [words for part, words in MAIN_SUBSTITUTES.items() if part in parts]
 
 
-def substitutes_line(rehearsal: Rehearsal, reports: Sequence[Report], has_report: bool = True) -> str:
-    """Return the one line that says what was not tested. Without a report, it names every part."""
+def substitutes_line(
+    rehearsal: Rehearsal, reports: Sequence[Report], has_report: bool = True, more: Sequence[str] = ()
+) -> str:
+    """Return the one line that says what was not tested, with ``more`` of it. Without a report, it names
+    every part."""
     parts = dict.fromkeys(each.part for each in substitutes(rehearsal, reports))
     if not has_report:
         named = ", ".join(MAIN_SUBSTITUTES.get(part, part) for part in parts)
         return f"Not tested: {named}. Give --folder DIR for a report on what ran instead."
     speed = ["speed"] if rehearsal.replicas else []
-    return f"Not tested: {', '.join([*untested(parts), *speed])}; more in the report."
+    return f"Not tested: {', '.join([*untested(parts), *more, *speed])}; more in the report."
 
 
 def as_json(

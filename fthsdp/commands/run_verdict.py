@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from conformance.checker._lost import rounds_text
-from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines
+from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines, untested_gradients
 from emulator.gpu.models import model_name
 from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
@@ -54,12 +54,13 @@ NOISE: Final = re.compile(r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[
 
 class Checked(NamedTuple):
     """What ``fthsdp check`` has found: its JSON, a line for each problem, examples of the violations, and
-    what a job without any has shown about its ``gradients``."""
+    what a job without any has shown about its ``gradients``, and what was left ``untested``."""
 
     result: dict[str, Any] | None = None
     problems: Sequence[str] = ()
     violations: Sequence[str] = ()
     gradients: Sequence[str] = ()
+    untested: Sequence[str] = ()
 
 
 class Result(NamedTuple):
@@ -196,9 +197,10 @@ def check_job(rehearsal: Rehearsal, status: int) -> Checked:
             f"replica {replica} never trained again; if the job ended first, move the fault earlier"
         )
     firsts = [found.violations[0].message for found in verdict.result.invariants.values() if found.violations]
-    gradients = [] if firsts else gradient_lines(verdict.result.evidence)
-    result["caveats"] = [*result["caveats"], *gradients]
-    return Checked(result, problems, firsts, gradients)
+    evidence = verdict.result.evidence
+    untested = untested_gradients(evidence)
+    result["caveats"] = [*result["caveats"], f"not tested: {untested}"]
+    return Checked(result, problems, firsts, [] if firsts else gradient_lines(evidence), [untested])
 
 
 def _must_return(rehearsal: Rehearsal) -> set[int]:
@@ -262,7 +264,7 @@ def conclude(
     notes += [*(_missed(rehearsal) if checked.result else ()), *answer]
     if reports:
         notes += [summary.ranks_line(rehearsal), *checked.gradients]
-        notes.append(summary.substitutes_line(rehearsal, reports))
+        notes.append(summary.substitutes_line(rehearsal, reports, more=checked.untested))
     notes = [one_line(line) for line in notes]
 
     file = folder / REPORT

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from conformance.checker import check
 from conformance.checker.exact_training import ELEMENTS, MODULUS, placeholder_gradient
-from conformance.checker.guarantees import Evidence, gradient_lines
+from conformance.checker.guarantees import Evidence, gradient_lines, untested_gradients
 from emulator.rehearsal.small_shard import SmallShard
 from ftruntime.protocol.ledger import SampleRange
 
@@ -186,15 +186,12 @@ def test_the_placeholders_of_an_earlier_release_are_not_compared(checked):
 
 @pytest.mark.parametrize(
     ("compared", "counted", "said"),
-    [
-        (8, 8, ["plain loop over the same samples.", "not recomputed."]),
-        (5, 0, ["5 of 8 steps).", "Not checked: "]),
-        (0, 8, ["not recomputed."]),
-    ],
+    [(8, 8, ["they match.", "of samples."]), (5, 0, ["5 of 8 steps)."]), (0, 8, ["of samples."]), (0, 0, [])],
 )
 def test_the_verdict_says_which_gradients_it_has_not_examined(compared, counted, said):
-    lines = gradient_lines(Evidence(commits=8, plain_loop_steps=compared, counted_steps=counted))
-    assert all(words in line for words, line in zip(said, lines, strict=True))
+    seen = Evidence(commits=8, plain_loop_steps=compared, counted_steps=counted)
+    assert all(line.endswith(words) for words, line in zip(said, gradient_lines(seen), strict=True))
+    assert ("sample counts" in untested_gradients(seen)) == (not counted)
 
 
 @settings(derandomize=True, max_examples=30, deadline=None)
