@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 
 import torch
+from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
@@ -19,10 +20,26 @@ args = parser.parse_args()
 
 mesh = replica_mesh()
 torch.manual_seed(0)
-model = fully_shard(torch.nn.Linear(8, 2 * mesh.size()).to(mesh.device_type), mesh=mesh)
-loader = DataLoader(torch.randn(1 << 18, 8), batch_size=2, shuffle=True)
+# A dry run tests only what the script uses. This one has buffers, a loader's worker and state of its own.
+layers = nn.Sequential(nn.BatchNorm1d(8, affine=False), nn.Linear(8, 2 * mesh.size()))
+model = fully_shard(layers.to(mesh.device_type), mesh=mesh)
+loader = DataLoader(torch.randn(1 << 18, 8), batch_size=2, shuffle=True, num_workers=1)
+seen = {"samples": 0}
+
+
+def count(update):
+    seen["samples"] += update.samples
+
+
 job = Trainer(
-    model, torch.optim.AdamW(model.parameters()), data=loader, max_norm=1.0, save_every=3, audit=True
+    model,
+    torch.optim.AdamW(model.parameters()),
+    data=loader,
+    state={"seen": seen},
+    after_update=count,
+    max_norm=1.0,
+    save_every=3,
+    audit=True,
 )
 for step in job.steps(until=args.steps):
     for x in step:
