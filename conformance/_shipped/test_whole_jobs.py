@@ -22,9 +22,12 @@ from faultinject.strategies import run_schedules
 from faultinject.vocabulary import AllReplicasCrash, Crash
 
 SCRIPT: Final = Path(__file__).with_name("train.py")
-# Whatever is drawn, a replica catches up from two survivors, and the job restores a checkpoint.
-BOTH_RECOVERIES: Final[tuple[Any, ...]] = (
+# Whatever is drawn, a replica catches up from two survivors, a survivor takes over the samples of two
+# replicas within a step, and the job restores a checkpoint.
+RECOVERIES: Final[tuple[Any, ...]] = (
     Crash(rank=(1, 0), step=1, point="compute.bucket"),
+    Crash(rank=(0, 0), step=5, point="compute.launch"),
+    Crash(rank=(1, 0), step=5, point="compute.launch"),
     AllReplicasCrash(step=9, point="compute.launch"),
 )
 
@@ -53,7 +56,7 @@ class TestJobOnCpus(Conformance):
 
         @hypothesis.seed(self.seed)
         @hypothesis.settings(example_settings(self.examples), phases=[Phase.explicit, Phase.generate])
-        @hypothesis.example(schedule=Schedule(job=self.shape, faults=BOTH_RECOVERIES))
+        @hypothesis.example(schedule=Schedule(job=self.shape, faults=RECOVERIES))
         @hypothesis.given(schedule=run_schedules(self.shape))
         def holds(schedule: Schedule) -> None:
             report = crashtest(SCRIPT.name, faults=schedule, folder=tmp_path)
