@@ -35,6 +35,7 @@ ELSEWHERE = (
     "diloco",
     "grpo",
     "at_scale",
+    "resume_bug",
 )
 
 
