@@ -19,7 +19,9 @@ VARYING = {
     r"^ *\d+ s  ": "",
     r"^step \d+  (?=recovery)": "",
     r"^(step  |replica \d+ ) +[\d#x. ]+$": r"\1",
-    r"\d+ retr(y|ies)|[\d,]+ samples|loaded [\d,]+|[\d.,]+ [GM]iB of|in \d+ s": "N",
+    # The survivor may still commit the step of the first fault. The second then hits the recovering replica.
+    r"; \d+ retr(y|ies)": "",
+    r"\d+ recover(y|ies)|[\d,]+ samples|loaded their [\d,]+|[\d.,]+ [GM]iB of|in \d+ s": "N",
     r"the RDMA all-reduce": "RDMA",
     r"rehearsal-[\w-]+": "rehearsal",
 }
@@ -46,7 +48,7 @@ def job_differences(output):
     lines = output[max(0, output.find("Starting ")) :].splitlines()
     real = _steady(line for line in lines if not PASSING.match(line))
     # A recovery and the next fault may come at the same moment, and so in either order.
-    compared = difflib.ndiff(sorted(_steady(blocks("text")[0].splitlines())), sorted(real))
+    compared = difflib.ndiff(sorted(set(_steady(blocks("text")[0].splitlines()))), sorted(set(real)))
     return [line for line in compared if line[0] in "+-"]
 
 

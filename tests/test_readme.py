@@ -53,7 +53,7 @@ def test_the_extras_exist_and_are_installed_before_their_commands():
         ("Checking", "  15 s  progress: 2,048 ranks are starting\nChecking", False),
         ("PASSED in ", "PASSED in 1", False),
         ("held", "VIOLATED", True),
-        ("2 recoveries", "1 recovery", True),
+        ("bitwise equal", "compared bitwise", True),
         ("Not tested", "predicted step time: 1 s\nNot tested", True),
     ],
 )
