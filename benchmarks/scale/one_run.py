@@ -4,6 +4,7 @@
 
 sizes   1,024 and 8,192 ranks on four nodes, through three drawn faults
 seeds   the README's command with 20 seeds
+pairs   the README's command in this checkout and in --other, in turns, with three seeds
 slurm   the same job under a real Slurm, on three hosts made of network namespaces; needs root
 ray     the same under a real Ray, whose hosts have one CPU each
 """
@@ -129,6 +130,26 @@ def seeds(options: argparse.Namespace) -> str:
     return f"{passed} of {len(runs)} seeds passed at {ranks:,} ranks, in {times[0]:.0f} to {times[-1]:.0f} s."
 
 
+def pairs(options: argparse.Namespace) -> str:
+    """Return the times of both checkouts, each with its own example and with the mock already compiled."""
+    rows = ["| seed | faults | the other checkout | this one | ratio |", "|---" * 5 + "|"]
+    os.chdir(options.out)  # or "python -m" would import the working folder's source
+    for seed in range(options.seed, options.seed + 3):
+        runs = {}
+        for name in ("other", "this")[:: -1 if seed % 2 else 1]:
+            folder = options.out / f"{name}-{seed}"
+            command = command_for(folder, 2048, "--random-faults=2", f"--seed={seed}")
+            if name == "other":
+                command[0] = str(options.other / ".venv/bin/python")
+                command[-1] = str(options.other / "examples" / SCRIPT.name)
+            runs[name] = measured(command, folder)
+        other, this = runs["other"], runs["this"]
+        assert not (other.status or this.status), f"a run has failed; see {options.out}"
+        times = f"{other.wall_s:.0f} s | {this.wall_s:.0f} s | {this.wall_s / other.wall_s:.2f}"
+        rows.append(f"| {seed} | {this.faults} | {times} |")
+    return "\n".join(rows)
+
+
 def on_hosts(options: argparse.Namespace) -> str:
     """Run an example of examples/cluster with two drawn faults, and return the verdict. One node is a
     spare. Under Slurm, a large job has three nodes on each host. The summary goes to summary.json."""
@@ -173,15 +194,18 @@ def on_hosts(options: argparse.Namespace) -> str:
 
 
 def main() -> None:
-    parts = {"sizes": sizes, "seeds": seeds, "slurm": on_hosts, "ray": on_hosts}
+    parts = {"sizes": sizes, "seeds": seeds, "pairs": pairs, "slurm": on_hosts, "ray": on_hosts}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--ranks", type=int, action="append", help="of the whole job")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=20)
+    parser.add_argument("--other", type=Path, help="for pairs: a checkout with its own .venv")
     parser.add_argument("--slowdown", type=float, default=32, help="on hosts, which share the cores")
     parser.add_argument("--write", action="store_true", help="put the result into one_run.md")
     options = parser.parse_args()
+    if options.part == "pairs" and not (options.other and options.other.is_absolute()):
+        parser.error("pairs needs --other, with the absolute path of a checkout")
     options.out = Path(tempfile.mkdtemp(prefix=time.strftime("one-run-%H%M-")))
     print(f"the runs are in {options.out}", flush=True)
     print(text := parts[options.part](options))
