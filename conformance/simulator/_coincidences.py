@@ -71,7 +71,7 @@ def _writer_loses_the_storage(r: Random, history: History) -> History:
     """The replica that writes the initial state for all cannot even say that it has failed."""
     save_s = spread(r, 3, 6)
     replica = r.randrange(history.launches[0].replicas)
-    onset = {"at": round(r.uniform(2.5, 2 + save_s), 2), "replica": replica}
+    onset: dict[str, Any] = {"at": round(r.uniform(2.5, 2 + save_s), 2), "replica": replica}
     return _with(replace(history, save_s=save_s), _fault("checkpoint_unreadable", **onset, duration=save_s))
 
 
