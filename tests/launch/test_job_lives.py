@@ -54,6 +54,6 @@ def test_no_experiment_ends_with_another_ones_model_unless_it_is_told(seed, tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [*range(6), 23])  # the last lowers until within one run
 def test_a_job_that_is_edited_between_launches_trains_as_a_plain_loop_with_those_edits(seed, tmp_path, capfd):
     play_edits(seed, 5, tmp_path, capfd)
