@@ -133,7 +133,7 @@ def test_each_seed_packs_its_own_batches_and_as_many_as_job_size_has_counted(mon
     assert f"the first epoch has {steps}: for an exact count" in capfd.readouterr().err
 
 
-def leave(way, held):
+def leave(way, held, in_body=lambda: None):
     """Train in a loop that ends in this ``way``, and return the model. ``held`` may keep its iterator."""
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.ones_(model.weight)
@@ -148,6 +148,7 @@ def leave(way, held):
         for step in itertools.islice(steps, 3) if way == "islice" else steps:
             for _, x in step:
                 step.backward(model(x).square().mean())
+            in_body()
             if way == "break in the warm-up" or (step.number == 1 and way not in ("until", "islice")):
                 if way == "error":
                     raise ZeroDivisionError
@@ -178,6 +179,13 @@ def test_every_way_out_of_a_loop_gives_the_script_its_generators_back(way):
     newer = torch.get_rng_state()
     held.clear()
     assert torch.equal(torch.get_rng_state(), newer)
+
+
+@pytest.mark.parametrize("way", ["break", "error in a hook", "progress bar"])
+def test_a_seed_that_the_body_sets_does_not_outlast_the_loop(way):
+    torch.manual_seed(1)
+    leave(way, [], lambda: torch.manual_seed(0))
+    assert torch.initial_seed() == 1
 
 
 @pytest.mark.parametrize("way", ["break", "next"])

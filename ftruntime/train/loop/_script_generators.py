@@ -45,11 +45,11 @@ class ScriptGenerators:
         self._restore = saved_random_state(self._device)
         self.borrow(self._steps)
 
-    def give_back(self, has_ended: bool = False) -> None:
-        """Restore the script's state. An early end may be noticed late, as by the garbage collector, so it
-        overwrites neither a newer seed of the script nor the state of a later loop."""
+    def give_back(self, at_once: bool = False) -> None:
+        """Restore the script's state. Unless the loop's end is noticed ``at_once``, the script may have gone
+        on, so that this overwrites neither a newer seed of the script nor the state of a later loop."""
         is_borrower = _borrower() is self
-        if has_ended or (is_borrower and torch.initial_seed() >= SYSTEM_SEED):
+        if at_once or (is_borrower and torch.initial_seed() >= SYSTEM_SEED):
             self._restore()
         if is_borrower:
             vars(threading.current_thread())[_BORROWER] = self._outer
