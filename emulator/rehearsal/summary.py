@@ -56,6 +56,7 @@ MAIN_SUBSTITUTES = {
     "gradients": "the values of large gradients",
     "dcp.save": "dcp.save",
     "folded ranks": "the ranks that --fold left out",
+    "sampler shares": "the other ranks' shares of the sampler",
 }
 
 

@@ -3,6 +3,8 @@
 import json
 import os
 import pickle
+import subprocess
+import sys
 from collections import Counter
 from functools import partial
 
@@ -166,6 +168,34 @@ def test_the_shares_of_a_dry_runs_few_script_ranks_suffice(monkeypatch):
     found = [_shares_of(DataLoader(ROWS, 2, sampler=ByLength(ROWS, 4, rank))) for rank in (0, 1)]
     monkeypatch.setattr(_sampler_shares, "distinct", lambda own: [Held(one.listed, 0, 2) for one in found])
     assert sorted(_sampler_shares.confirmed(found[0])) == list(ROWS)
+
+
+FOLDED = """
+import torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+from fthsdp import Trainer, replica_mesh
+
+class Own(DistributedSampler):
+    def __iter__(self):
+        return super().__iter__()
+
+replica_mesh()
+rows, model = torch.ones(32, 1), torch.nn.Linear(1, 1).cuda()
+loader = DataLoader(rows, 2, sampler=Own(rows, dist.get_world_size(), dist.get_rank()))
+for step in Trainer(model, torch.optim.SGD(model.parameters()), loader).steps(1):
+    for x in step:
+        step.backward(model(x.cuda()).mean())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.forks
+def test_a_dry_run_says_that_its_only_script_ranks_share_stood_for_all_data(tmp_path):
+    (tmp_path / "train.py").write_text(FOLDED)
+    command = [sys.executable, "-m", "fthsdp", "run", "--mock-gpu", "h100:2", "--fold", "--", "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
+    said = done.stdout + done.stderr
+    assert done.returncode == 0 and "the other ranks' shares of the sampler" in said, said
 
 
 def test_a_single_rank_keeps_the_share_that_it_asks_for():

@@ -130,10 +130,17 @@ def confirmed(joined: AllShares | None) -> AllShares | None:
     held = [one.value for one in distinct(None if joined is None else joined.listed)]
     # In a dry run only some ranks run the script, so not every share need be there.
     present = {one.share: one for one in held if one is not None}
+    if len(present) == len(held) == 1:
+        note_single_share()
     if not 1 < len(present) == len(held) or len({one.shares for one in present.values()}) > 1:
         return None
     pairs = ((one, present.get((share + 1) % one.shares)) for share, one in present.items())
     return joined if all(after is None or one.following == after.own for one, after in pairs) else None
+
+
+def note_single_share() -> None:
+    """Called if all ranks list one and the same share of several, which then counts as all of the data. A dry
+    run replaces it, since its ranks without the script might have listed others."""
 
 
 def set_epoch(sampler: Any, epoch: int) -> None:
