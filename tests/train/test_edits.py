@@ -24,6 +24,7 @@ from .edited import Counting, Made, PlainLoop, Script, assert_same
 
 pytestmark = pytest.mark.slow
 FROZEN, THAWED = Script(), Script(is_thawed=True)
+SGD = torch.optim.SGD
 AMSGRAD = partial(torch.optim.AdamW, amsgrad=True)
 WITHOUT_NAMES = "4c5e04eb"  # the last such release
 
@@ -131,6 +132,72 @@ def test_a_new_group_leaves_a_rate_that_training_has_lowered(train, monkeypatch)
         monkeypatch.setattr(edited, "Made", lambda script, made=made: made)
         train(script, until, state={"plateau": plateau})
     assert [group["lr"] for group in made.optimizer.param_groups] == pytest.approx([0.01, 0.005])
+
+
+@pytest.mark.parametrize(
+    ("edited_groups", "is_lowered", "said"),
+    [
+        ((), True, ""),
+        ((13,), False, ""),
+        ((13,), True, "checkpoint's value"),
+        (range(14), True, "script's value"),
+    ],
+    ids=["no edit", "an edit", "a hidden edit of a lowered rate", "an edit of all lowered rates"],
+)
+def test_a_new_group_tells_edits_among_more_rates_than_the_settings_show(
+    edited_groups, is_lowered, said, train, monkeypatch, capfd
+):
+    first = [0.01 / (at + 3.3) for at in range(14)]
+    second = [rate * (3 if at in edited_groups else 1) for at, rate in enumerate(first)]
+    for until, rates in ((2, first), (3, [*second, 0.5])):
+        made = Made(FROZEN)
+        made.model["more"] = more = torch.nn.ParameterList(torch.ones(1) for _ in range(14))
+        more[-1].requires_grad_(until == 3)
+        groups = zip([made.model.head.parameters(), *([one] for one in more)], rates, strict=False)
+        made.optimizer = torch.optim.SGD(
+            [{"params": params, "lr": rate} for params, rate in groups], momentum=0.9
+        )
+        made.loss = lambda number, made=made: Made.loss(made, number) + sum(made.model.more).sum()
+        plateau = ReduceLROnPlateau(made.optimizer, factor=0.5, patience=0)
+        made.updated = lambda loss, until=until, plateau=plateau: (
+            is_lowered and until == 2 and plateau.step(1.0)
+        )
+        monkeypatch.setattr(edited, "Made", lambda script, made=made: made)
+        train(FROZEN, until, state={"plateau": plateau})
+    keeps = is_lowered and said != "script's value"
+    expected = [rate / 2 for rate in first] if keeps else second
+    assert [group["lr"] for group in made.optimizer.param_groups] == pytest.approx([*expected, 0.5])
+    lines = [line for line in warnings(capfd) if "does not show" in line]
+    assert len(lines) == bool(said) and all(said in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "said"),
+    [
+        (
+            Script(optimizer=SGD),
+            Script(optimizer=SGD, is_thawed=True),
+            "thaws backbone.bias, backbone.weight,",
+        ),
+        (FROZEN, Script(optimizer=SGD), "not keep all .* for head.bias, head.weight,"),
+        (Script(optimizer=AMSGRAD), FROZEN, "not keep all .* for head.bias, head.weight,"),
+        (Script(optimizer=SGD), FROZEN, "no optimizer state for head.bias, head.weight,"),
+    ],
+    ids=["thawed under SGD", "SGD after Adam", "without amsgrad", "Adam after SGD"],
+)
+def test_an_edit_that_needs_no_stored_optimizer_state_names_the_layers(before, after, said, train, capfd):
+    train(before, 2)
+    train(after, 3)
+    (line,) = warnings(capfd)
+    assert re.search(said, line)
+
+
+@pytest.mark.parametrize("options", [{}, {"lr": lambda step: 0.3}])
+def test_the_warning_for_a_removed_scheduler_names_only_a_rate_that_is_used(options, train, capfd):
+    train(Script(schedule=lambda one: LambdaLR(one, lambda step: step / 10)), 2)
+    train(FROZEN, 3, **options)
+    (line,) = warnings(capfd)
+    assert re.findall(r"rate stays (\S+)", line) == ([] if options else ["0.05"])
 
 
 def test_a_new_scheduler_goes_on_at_the_jobs_step(train):
@@ -267,13 +334,28 @@ def test_a_group_that_is_added_in_the_loop_continues_from_the_last_checkpoint(tr
     assert_same(train(thawed, 4), plain.train(thawed, 4))
 
 
-def test_a_requeued_first_stage_costs_the_second_neither_its_average_nor_its_moments(tmp_path):
+def test_a_requeued_first_stage_costs_the_second_neither_its_average_nor_its_moments(tmp_path, capfd):
     plain, second = PlainLoop(), Script(("ema",), is_thawed=True, groups="each")
     launch(tmp_path / "run", FROZEN, 2)
     launch(tmp_path / "run", second, 9, stop_at=4)
     assert launch(tmp_path / "run", FROZEN, 2) is not None
+    assert "ema, so the checkpoint's values of it are dropped if it trains a step" in capfd.readouterr().err
     plain.train(FROZEN, 2)
     assert_same(launch(tmp_path / "run", second, 9), plain.train(second, 9))
+
+
+def test_a_schedule_that_has_ended_is_refused_only_if_a_step_is_left(tmp_path, capfd):
+    first = Script(schedule=partial(OneCycleLR, max_lr=0.1, total_steps=2, cycle_momentum=False))
+    second = Script(schedule=partial(CosineAnnealingLR, T_max=9))
+    for folder in (tmp_path / "plain", tmp_path / "run"):
+        launch(folder, first, 2)
+    launch(tmp_path / "run", second, 9, stop_at=4)
+    capfd.readouterr()
+    assert launch(tmp_path / "run", first, 9, tries=5) is None
+    said = capfd.readouterr().err
+    assert said.count(": running") == 1 and "the changed schedule does not reach" in said, said
+    assert launch(tmp_path / "run", first, 2) is not None
+    assert_same(launch(tmp_path / "run", second, 9), launch(tmp_path / "plain", second, 9))
 
 
 def test_a_job_of_the_last_release_without_names_gains_an_average_and_thaws_its_backbone(tmp_path):

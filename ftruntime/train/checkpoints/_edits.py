@@ -17,7 +17,7 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from ftruntime.memory import Bytes
 from ftruntime.protocol.description import some
-from ftruntime.train.model.replica_collectives import distinct
+from ftruntime.train.model.replica_collectives import distinct_each
 from ftruntime.train.state._object_pairs import is_scheduler, merged, names_by_position, paired, regrouped
 from ftruntime.train.state.objects import StateObject
 from ftruntime.train.state.optimizer_state import OTHER_OPTIMIZER
@@ -32,6 +32,8 @@ from .state_dicts import keys_of
 
 FEED: Final = "FeedState"  # the name of the object that maps the ledger to samples
 OF_OPTIMIZER: Final = "optimizer."
+# Only the loop knows ``until``. After a start that trains nothing, the next run reads this checkpoint again.
+IF_TRAINED: Final = "if it trains a step"
 
 
 class Edits:
@@ -40,8 +42,10 @@ class Edits:
     older_names:  returns the names of the given objects' values in a checkpoint before format 7, or []
     is_trained:   whether the checkpoint is past step 0
     has_tensors:  whether it is known to have the trainee's tensors, at all ranks
+    spans:        the names of the parameters that its run has trained (``Program.parts``), if known
 
     added:        the names of the objects that keep the script's values
+    numbers:      the options of each stored parameter group
     sources:      if the number of parameter groups has changed, the stored group of each, or None
     new_paths:    the paths of the tensors that the checkpoint lacks
     warnings:     what the user must be told about this rank
@@ -53,14 +57,19 @@ class Edits:
         older_names: Callable[[Sequence[Any]], list[str]] = lambda states: [],
         is_trained: bool = True,
         has_tensors: bool = False,
+        spans: Sequence[str] = (),
     ) -> None:
         self._trainee = trainee
         self._older_names = older_names
         self._is_trained = is_trained
         self._has_tensors = has_tensors
+        self._spans = [(span.partition(" to ")[0], span.rpartition(" to ")[2]) for span in spans]
         self._stored_keys: set[str] = set()
+        self._lost_keys: set[str] = set()  # those that no rank has any longer
+        self._of_lost_scheduler: int | None = None  # an index in ``warnings``
         self._moved: dict[tuple[str, ...], tuple[str, ...]] = {}
         self.added: list[str] = []
+        self.numbers: list[Options] = []
         self.sources: list[int | None] = []
         self.new_paths: set[tuple[str, ...]] = set()
         self.warnings: list[str] = []
@@ -80,15 +89,19 @@ class Edits:
     def share_keys(self, keys: list[str]) -> None:
         """Take in the ``optimizer_keys`` of all ranks, which must call it together."""
         if not self._has_tensors:
-            self._stored_keys = {key for held in distinct(keys) for key in held.value}
+            of_ranks = distinct_each(keys, self._own_keys())
+            stored, own = ({key for held in every for key in held.value} for every in of_ranks)
+            self._stored_keys, self._lost_keys = stored, stored - own
 
     def fitted(self, reader: CheckpointReader, near: int, values: Bytes, names: list[str] | None) -> Bytes:
         """Return the plain ``values`` of rank ``near`` for this script. ``names`` are those of its objects,
         if the checkpoint has them. Raises BadCheckpoint."""
         stored = PlainValues.of(values)
+        self.numbers = stored.numbers
         thawed, is_same = self._thawed()
+        self._compare_trained(thawed)
         numbers = self._groups(reader, near, stored.numbers, thawed)
-        states = self._objects(reader, near, stored.states, names, numbers)
+        states = self._objects(reader, near, stored.states, names)
         of_optimizer = stored.optimizer
         if (self.sources or not is_same) and (self._is_trained or of_optimizer is not None):
             of_optimizer = self._trainee.content.optimizer.fitted(of_optimizer, thawed, self.sources)
@@ -112,16 +125,23 @@ class Edits:
                     if part.path in self.new_paths and part.tensor is not one.original(part.name):
                         part.tensor.copy_(one.original(part.name))
 
+    def name_rate(self, rate: str) -> None:
+        """Add to the warning about a removed scheduler, if there is one, that the job keeps ``rate``."""
+        if self._of_lost_scheduler is not None:
+            self.warnings[self._of_lost_scheduler] += f", and the rate stays {rate} unless you change it"
+
     # -- the optimizers --------------------------------------------------------------------------
+
+    def _own_keys(self) -> list[str]:
+        parts = self._trainee.content.optimizer.parts
+        return [".".join(part.path).removeprefix(f"{PER_RANK}.") for part in parts]
 
     def _thawed(self) -> tuple[set[Tensor], bool]:
         """Return the trained parameters without stored optimizer state, and whether all else is the same."""
         if self._has_tensors:
             return set(), True
         content, stored = self._trainee.content, self._stored_keys
-        folders = {key[:at] for key in stored for at, letter in enumerate(key) if letter == "."}
-        parts = content.optimizer.parts
-        own = [".".join(part.path).removeprefix(f"{PER_RANK}.") for part in parts]
+        folders, parts, own = _folders(stored), content.optimizer.parts, self._own_keys()
         names: Mapping[Any, str] = content.param_names
         thawed: dict[Tensor, str] = {}
         for key, part, owner in zip(own, parts, content.optimizer.owners, strict=True):
@@ -141,6 +161,20 @@ class Edits:
                 "begins anew, as for layers that were frozen; all other parameters keep their state"
             )
         return set(thawed), set(own) == stored
+
+    def _compare_trained(self, thawed: set[Tensor]) -> None:
+        """Warn of trained parameters that lose optimizer state, and of thawed ones that need none."""
+        params = {piece.param for group in self._trainee.groups for piece in group.pieces} - thawed
+        names = sorted({self._trainee.content.param_names[param] for param in params})
+        lost = _folders(self._lost_keys if self._is_trained else ())
+        if poorer := [name for name in names if f"{OF_OPTIMIZER}state.{name}" in lost]:
+            self.warnings.append(
+                f"the script's {self._trainee.optimizers.name} does not keep all of the checkpoint's "
+                f"optimizer state for {some(poorer)}, so the rest is dropped {IF_TRAINED}"
+            )
+        new = [name for name in names if not any(first <= name <= last for first, last in self._spans)]
+        if new and self._spans:
+            self.warnings.append(f"the script thaws {some(new)}, which the checkpoint's run did not train")
 
     def _groups(
         self, reader: CheckpointReader, near: int, numbers: list[Options], thawed: set[Tensor]
@@ -168,12 +202,7 @@ class Edits:
     # -- the objects -----------------------------------------------------------------------------
 
     def _objects(
-        self,
-        reader: CheckpointReader,
-        near: int,
-        states: list[Any],
-        names: list[str] | None,
-        numbers: Sequence[Options],
+        self, reader: CheckpointReader, near: int, states: list[Any], names: list[str] | None
     ) -> list[Any]:
         """Return the values that each of the script's objects loads: ``states`` itself if none differs."""
         objects = self._trainee.content.objects
@@ -197,10 +226,10 @@ class Edits:
             if difference := other_shape(one, name):
                 raise OtherState(f"{difference}: {RENAME}")
         for name in (name for name in stored if name not in pairs.values()):
-            rate = f", and the rate stays {numbers[0]['lr']} unless you change it" if numbers else ""
+            if is_scheduler(stored[name]):
+                self._of_lost_scheduler = len(self.warnings)
             self.warnings.append(
-                f"the script no longer has {name}, so the checkpoint's values of it are dropped"
-                + rate * (is_scheduler(stored[name]) and not self._trainee.schedulers)
+                f"the script no longer has {name}, so the checkpoint's values of it are dropped {IF_TRAINED}"
             )
         is_same = names == [one.name for one in objects] and all(
             a is b for a, b in zip(found, states, strict=True)
@@ -237,6 +266,10 @@ class Edits:
 
 def _renamed(part: Part, one: StateObject, name: str) -> Part:
     return part._replace(path=(*part.path[:-1], name + part.name.removeprefix(one.name)))
+
+
+def _folders(keys: Iterable[str]) -> set[str]:
+    return {key[:at] for key in keys for at, letter in enumerate(key) if letter == "."}
 
 
 def _without_rank(key: str) -> str:

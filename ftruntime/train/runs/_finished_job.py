@@ -121,7 +121,9 @@ class FinishedJob:
         self._step, self.ledger, self._checkpoint = resumption.newest_saved()
         self._put_off: list[Callable[[], object]] = []
         run = resumption.predecessor if resumption.holds_own_state else None
-        self.may_refuse = bool(self._step and run and rate_changes(run, self._own, schedulers))
+        self.may_refuse = bool(
+            self._step and run and (resumption.short_schedule or rate_changes(run, self._own, schedulers))
+        )
 
     def write(self, act: Callable[[], object]) -> None:
         """Call ``act`` now, or when the start can no longer be refused."""
@@ -131,7 +133,8 @@ class FinishedJob:
             act()
 
     def begin_loop(self, config: JobConfig, until: int) -> None:
-        """Warn or raise MisfitError if no step is left, and then make the writes that were put off."""
+        """Warn or raise MisfitError if no step is left, and raise it if one is left that the schedule lacks.
+        Then make the writes that were put off."""
         head, _, is_running, *_ = self._resumption.found
         if until and head and self._resumption.joins and (is_running or head.steering.goal is not None):
             until = max(until, head.goal)  # only a stopped job takes a lower one
@@ -149,6 +152,8 @@ class FinishedJob:
                 write_failure(FailureRecord(self._step, _JOB_FINISHED, why))
                 raise MisfitError(why)
             self._warn(earlier, until=until)
+        elif self._resumption.short_schedule:
+            raise MisfitError(self._resumption.short_schedule)
         try:
             with self._in_initial_state(config):
                 while self._put_off:

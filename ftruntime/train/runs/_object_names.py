@@ -29,10 +29,14 @@ def objects_in(settings: Mapping[str, str], known: Iterable[str] = ()) -> list[s
 
 
 def edits_since(
-    settings: Mapping[str, str] | None, trainee: TorchTrainee, step: int, has_tensors: bool = False
+    settings: Mapping[str, str] | None,
+    trainee: TorchTrainee,
+    step: int,
+    has_tensors: bool = False,
+    spans: Sequence[str] = (),
 ) -> Edits:
     """Return what fits a checkpoint of ``step`` to ``trainee``. Its run had these ``settings``, if known."""
-    return Edits(trainee, partial(_older_names, settings or {}, trainee), step > 0, has_tensors)
+    return Edits(trainee, partial(_older_names, settings or {}, trainee), step > 0, has_tensors, spans)
 
 
 def _older_names(settings: Mapping[str, str], trainee: TorchTrainee, states: Sequence[Any]) -> list[str]:

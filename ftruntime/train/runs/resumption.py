@@ -84,7 +84,13 @@ from ftruntime.train.membership.environment import Environment, new_job_id
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.membership.standalone import DAY_S, launched
-from ftruntime.train.model.replica_collectives import at_first_rank, distinct, largest, replica_digest
+from ftruntime.train.model.replica_collectives import (
+    at_first_rank,
+    distinct,
+    first_given,
+    largest,
+    replica_digest,
+)
 from ftruntime.train.model.shards import Shards
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.wire import checked_token
@@ -96,7 +102,7 @@ from .decision import Start, decide, new_run
 from .found import Found, all_published, published
 from .phases import Phase
 from .script_program import NEW_JOB, OTHER_DATA, ScriptProgram, mesh_in
-from .script_settings import ScriptSettings
+from .script_settings import ScriptSettings, _ShortScheduleError
 
 POLL_S: Final = 1.0
 QUIET_S: Final = 5.0  # a launcher starts its store together with the ranks
@@ -139,8 +145,9 @@ class Resumption:
         self.stateless = False
         self.has_initial_weights = False  # whether it has loaded them
         self.description = b""  # set by ``describe``
-        self.warnings: list[str] = []  # about what a new run does not take from its checkpoint
         self.key = ""  # likewise; see ``Run.key``
+        self.warnings: list[str] = []  # about what a new run does not take from its checkpoint
+        self.short_schedule = ""  # why no step can be trained, if the schedule ends before the checkpoint
         try:
             self._found = at_first_rank(me.position, self._find) if looks else Found()
             head, run, *_ = self._found
@@ -583,7 +590,8 @@ class Resumption:
         constants = self._constants(run)
         kept = self._program.keeping(constants) if self._program and constants else contextlib.nullcontext()
         has_tensors = run is not None and self._has_tensors_of(run)
-        found = edits_since(before, self._trainee, step, has_tensors)
+        spans = run.program.parts if run and run.program else ()
+        found = edits_since(before, self._trainee, step, has_tensors, spans)
         try:
             with script.loading(before or {}), kept:
                 at = path, me.position, me.ranks
@@ -596,9 +604,14 @@ class Resumption:
             raise
         if has_tensors:
             self.loaded = loaded
-        self._note(found)
         edits = script_changes(before or script.before_edit(trained=True), script.values)
-        script.impose({change.name for change in edits}, step, found)
+        refusal = ""
+        try:
+            script.impose({change.name for change in edits}, step, found)
+        except _ShortScheduleError as error:  # the loop raises it, since a requeued stage may train nothing
+            refusal = str(error)
+        self.short_schedule = first.value if (first := first_given(refusal)) else ""
+        self._note(found)
         if me.position == 0:
             verb = "continues" if own else "begins"
             inform(f"replica {me.replica}: the job {verb} at step {step}, from {path}")

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.checkpoints._edits import Edits
 from ftruntime.train.membership.failure_report import MisfitError
@@ -38,6 +39,10 @@ SAMPLED_STEPS: Final = (0, *(10**power for power in range(1, 7)))  # at which a 
 # Options that a scheduler may set. Any option with "lr" in its name is one, too.
 SCHEDULED: Final = ("momentum", "betas", "base_momentum", "max_momentum")
 LONGEST: Final = 200  # characters of a value's text
+
+
+class _ShortScheduleError(MisfitError):
+    """Raised if the script's schedule ends before the checkpoint's step."""
 
 
 class ScriptSettings:
@@ -111,7 +116,9 @@ class ScriptSettings:
         """Overwrite the ``changed`` settings in the loaded state of ``step`` with the script's values.
 
         If the schedule has changed, the new schedule is advanced by as many steps as the old one had taken.
-        ``found`` says which objects and parameter groups are new. Raises ConfigError.
+        ``found`` says which objects and parameter groups are new. All ranks must call it.
+
+        Raises ConfigError. After ``_ShortScheduleError`` the state is whole, but no step may be trained.
         """
         trainee = self._trainee
         keys = {name.removeprefix(OPTIMIZER) for name in changed if name.startswith(OPTIMIZER)}
@@ -126,44 +133,74 @@ class ScriptSettings:
             elif edits:
                 one.load(unpack(one.values) | edits)
         groups = trainee.optimizers.param_groups
-        edited = (
-            self._edited_options(keys, found.sources) if found and found.sources else [keys] * len(groups)
-        )
+        edited = self._edited_options(keys, found) if found else [keys] * len(groups)
         for group, own, own_keys in zip(groups, self._options, edited, strict=True):
             set_options(group, {key: own[key] for key in own if key in own_keys})
         added = set(trainee.scheduler_names).intersection(found.added if found else ())
         reschedule |= bool(added or (found and found.sources))
+        refusal = ""
         if CLASSES in changed or (reschedule and self._schedulers):
             rates = [options(group).get("lr") for group in groups]
-            self._replay_schedulers(step, added)
+            refusal = self._replay_schedulers(step, added)
             for group, rate, own_keys in zip(groups, rates, edited, strict=True):
                 if (
                     self._follows_metric and "initial_lr" not in own_keys
                 ):  # no replay can find that rate again
                     set_options(group, {"lr": rate})
+        if found and groups and not (self._sets_rate or _schedulers(trainee)):
+            found.name_rate(_joined(repr(options(group).get("lr")) for group in groups))
         trainee.content.commit()
+        if refusal:
+            raise _ShortScheduleError(refusal)
 
-    def _edited_options(self, keys: set[str], sources: Sequence[int | None]) -> list[set[str]]:
+    def _edited_options(self, keys: set[str], found: Edits) -> list[set[str]]:
         """Return those of the changed ``keys`` in which each group differs from the one that it continues.
-        A new group's rate must not undo what training has done to the others'."""
+        A new group's rate must not undo what training has done to the others'.
 
-        def is_kept(key: str, own: Mapping[str, Any], source: int) -> bool:
-            then = self._before.get(OPTIMIZER + key, "")  # see ``_joined``
-            of_groups = re.findall(r"\([^)]*\)|[^][, ]+", then.partition("...")[0])
-            return repr(own.get(key)) in (of_groups[source : source + 1] if then.startswith("[") else [then])
-
-        return [
-            set(own) if source is None else {key for key in keys if not is_kept(key, own, source)}
-            for own, source in zip(self._options, sources, strict=True)
-        ]
+        The earlier run's text may be shortened, or join several stages. But its digest shows whether that
+        run had the values of this script, or those of the checkpoint.
+        """
+        sources = found.sources or range(len(self._options))
+        continued = dict(zip(sources, self._options, strict=True))
+        guesses = [continued.get(at, one) for at, one in enumerate(found.numbers)], found.numbers
+        texts = [merged_settings(held) for held in distinct_each(*map(_texts_of, guesses))] if keys else []
+        edited = [set(own if at is None else ()) for own, at in zip(self._options, sources, strict=True)]
+        for key in sorted(keys):
+            name = OPTIMIZER + key
+            then = self._before.get(name, "")
+            fitting = [guess for guess, text in zip(guesses, texts, strict=True) if text.get(name) == then]
+            if fitting and (found.sources or fitting[0] is guesses[0]):
+                earlier = [repr(one.get(key)) for one in fitting[0]]
+            else:
+                earlier = _separated(then, len(found.numbers)) if found.sources else [""] * len(sources)
+            pairs = [(at, source) for at, source in enumerate(sources) if source is not None]
+            hidden = [(at, source) for at, source in pairs if source >= len(earlier)]
+            differing = [
+                at
+                for at, old in pairs
+                if old < len(earlier) and repr(self._options[at].get(key)) != earlier[old]
+            ]
+            # An edit that shows in any group is taken to be meant for the hidden ones too.
+            for at in [*differing, *(at for at, _ in hidden if differing)]:
+                edited[at].add(key)
+            is_set_anyway = self._sets_rate and not self._follows_metric and _is_scheduled(key)
+            unsure = [
+                str(at) for at, old in hidden if self._options[at].get(key) != found.numbers[old].get(key)
+            ]
+            if unsure and not is_set_anyway:
+                found.warnings.append(
+                    f"the checkpoint does not show whether the script has changed {key} of parameter group "
+                    f"{some(unsure)}, so the {'script' if differing else 'checkpoint'}'s value applies there"
+                )
+        return edited
 
     def _set_options(self, wanted: Callable[[str], bool]) -> None:
         for group, own in zip(self._trainee.optimizers.param_groups, self._options, strict=True):
             set_options(group, {key: value for key, value in own.items() if wanted(key)})
 
-    def _replay_schedulers(self, step: int, added: Collection[str]) -> None:
+    def _replay_schedulers(self, step: int, added: Collection[str]) -> str:
         """Reset the schedulers to how the script made them, and step them as often as the loaded ones. Those
-        that are ``added`` to the Trainer get one step for each update."""
+        that are ``added`` to the Trainer get one step for each update. Returns why that failed, or ""."""
         schedulers = self._targets
         reached = self._reached or [_steps_in(scheduler.state_dict()) for scheduler in schedulers]
         reached = [None if one.name in added else n for one, n in zip(self._schedulers, reached, strict=True)]
@@ -180,9 +217,8 @@ class ScriptSettings:
                         if (turn + 1) * count // most > turn * count // most:
                             scheduler.step()
             except ValueError as error:
-                raise MisfitError(
-                    f"the changed schedule does not reach step {step} ({error}): make it longer"
-                ) from None
+                return f"the changed schedule does not reach step {step} ({error}): make it longer"
+        return ""
 
 
 def update_settings(trainee: TorchTrainee, schedule: Schedule | None, step: int) -> dict[str, str]:
@@ -216,6 +252,15 @@ def _joined(texts: Iterable[str]) -> str:
     """Return the common value if all ``texts`` are equal, and otherwise a shortened list of them."""
     every = list(texts)
     return every[0] if len(set(every)) == 1 else _shortened(f"[{', '.join(every)}]")
+
+
+def _separated(text: str, count: int) -> list[str]:
+    """Return the ``count`` texts that were ``_joined`` into ``text``, or the first ones, if it is cut."""
+    if not text.startswith("["):
+        return [text] * count
+    shows, is_cut, _ = text.partition("... (")
+    found = re.findall(r"\([^)]*\)?|[^][, ]+", shows)
+    return found[:-1] if is_cut else found if len(found) == count else []
 
 
 def _is_scheduled(key: str) -> bool:
@@ -263,7 +308,10 @@ def _structure(trainee: TorchTrainee) -> dict[str, str]:
 
 
 def _options_of(trainee: TorchTrainee) -> dict[str, str]:
-    groups = [options(group) for group in trainee.optimizers.param_groups]
+    return _texts_of([options(group) for group in trainee.optimizers.param_groups])
+
+
+def _texts_of(groups: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     keys = dict.fromkeys(key for group in groups for key in group)
     return {OPTIMIZER + key: _joined(repr(group.get(key)) for group in groups) for key in keys}
 
