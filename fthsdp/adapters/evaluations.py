@@ -17,11 +17,11 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
-from ftruntime.limits import hang_seconds
 from ftruntime.train import ConfigError
 
 FORMAT: Final = 1
 POLL_S: Final = 0.1
+TURN_S: Final = 600.0  # for another replica's save; by default, it then counts as hung
 BEST: Final = ("best_metric", "best_global_step", "best_model_checkpoint")
 
 
@@ -88,7 +88,7 @@ def _best_of(trainer: Any, results: list[dict[str, Any]]) -> dict[str, Any]:
 def turn_to_save(trainer: Any) -> Iterator[None]:
     """Wait until no other replica saves, since ``save_total_limit`` spares only the best checkpoint of which
     a replica knows. The block runs anyway on a file system without locks, or if that replica hangs."""
-    deadline_s = time.monotonic() + hang_seconds()
+    deadline_s = time.monotonic() + TURN_S
     with (folder_of(trainer) / "lock").open("a") as file:
         while time.monotonic() < deadline_s:
             try:

@@ -69,7 +69,7 @@ def test_samples_that_were_dealt_to_ranks_without_a_loader_do_not_count_as_fed()
     dealt, fed = result.evidence.samples, result.evidence.fed_samples
     assert result.ok and fed == dealt // meta[2]["samples_per_step"] < dealt
     checked_on = result.guarantees()["exactly-once data"]["checked_on"]
-    assert checked_on.startswith(f"{dealt} samples, each assigned once") and f"loaded {fed} of" in checked_on
+    assert checked_on.startswith(f"{dealt} samples, each assigned once") and f"their {fed}" in checked_on
 
 
 def test_a_replica_that_only_copies_the_state_has_not_recovered():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -110,7 +111,6 @@ def test_the_tables_show_the_main_figures_of_the_run():
     text = out.getvalue()
     for words in (
         "768 ranks",
-        "200 in 207 rounds",
         "1:12:01",
         "87.7%",
         "300 MiB",
@@ -119,6 +119,7 @@ def test_the_tables_show_the_main_figures_of_the_run():
         "held",
     ):
         assert words in text, words
+    assert re.search(r"steps committed +200\b", text)
     for words in ("NEVER CHECKED", "VIOLATED", "detect 60.0", "steps rolled back", "ab" * 16):
         assert words in text, words
 
