@@ -120,7 +120,7 @@ def test_the_tables_show_the_main_figures_of_the_run():
     ):
         assert words in text, words
     assert re.search(r"steps committed +200\b", text)
-    for words in ("NEVER CHECKED", "VIOLATED", "detect 60.0", "steps rolled back", "ab" * 16):
+    for words in ("NEVER CHECKED", "VIOLATED", "failure detection 60.0 s", "steps rolled back", "ab" * 16):
         assert words in text, words
 
 
