@@ -295,6 +295,10 @@ class LaunchedJob:
             self._loop.run()
             if self._is_superseded:
                 return False
+            # The next launcher could not tell that these ranks are gone, so a resized job would wait for
+            # their leases. A node leaves them when the time after its SIGTERM runs out.
+            for replica in self._pool.hung_up() if self._pool else ():
+                self._launcher.end_lease(replica)
             self._launcher.history.end_launch()
             self._hand_over(is_last=True)  # before the term ends, upon which a successor reads it
             self._continuity.close()

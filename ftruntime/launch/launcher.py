@@ -539,8 +539,7 @@ class Launcher:
         if verdict.state is not ProcessState.DONE or not self.supervisor.script.is_plain:
             self._hosts.sweep(number, lambda: None)  # frees the GPUs even if no further life follows
         incarnation = self.incarnation(number)
-        if incarnation:
-            self._ask(s.Expire(MemberId(number, incarnation)))
+        self.end_lease(number)
         if life.end is not None:
             replica.reason = reworded(verdict.reason)
             self._note_end(replica, life.end, found)
@@ -557,6 +556,11 @@ class Launcher:
             rest_s = self.supervisor.next_rest_s(number, self._loop.now())
             replica.rest = self._loop.after(rest_s, partial(self._end_rest, replica))
         self._state_changed(replica)
+
+    def end_lease(self, number: Replica) -> None:
+        """End the lease of the replica's present life, whose processes must be gone."""
+        if incarnation := self.incarnation(number):
+            self._ask(s.Expire(MemberId(number, incarnation)))
 
     def _charge(self, replica: _Replica, verdict: Verdict) -> tuple[Verdict, Charge]:
         """Record a replica's failure against the hosts that caused it. Return the restart decision

@@ -415,6 +415,12 @@ class NodePool:
             node.connection.send(Frame(JobOver(status)))
         self._loop.after(FINISH_S if self._nodes else 0.0, done)
 
+    def hung_up(self) -> list[Replica]:
+        """Return the replicas whose nodes have closed their connections without reporting all exits. A node
+        that ends kills its ranks first, whereas those of a silent one may live on."""
+        alive = {replica: list(filter(_alive, parts)) for replica, parts in self._parts.items()}
+        return [replica for replica, parts in alive.items() if parts and all(part.hung_up for part in parts)]
+
     def close(self) -> None:
         """Disconnect. Unless ``finish`` was called first, nodes keep their ranks for the next launcher."""
         self._listener.close()
