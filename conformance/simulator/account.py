@@ -55,6 +55,7 @@ class Account:
         self.trainers: set[int] = set()
         self.committed_s = 0.0
         self.healed_s = 0.0
+        self._ending_shards: dict[int, int] = {}  # each may end within so many steps
         self._close(0.0)
 
     def _close(self, now: float) -> None:
@@ -93,6 +94,13 @@ class Account:
         if over and over == self.charges and len(trainers) == self._replicas:
             self._close(now)
         self.committed_s, self.trainers = now, {*trainers}
+        self._ending_shards = {shard: steps - 1 for shard, steps in self._ending_shards.items() if steps > 1}
+
+    def shard_ended(self, replica: int, shard: int, has_short_batch: bool) -> None:
+        """Note that ``replica`` has read past the last row of ``shard``. If that ``has_short_batch``, its
+        DataLoader shows the end only at the next call, which may be in the next step."""
+        if replica in self.trainers:
+            self._ending_shards[shard] = 1 + has_short_batch
 
     def allow_restart(self, replicas: Iterable[int], until_s: float) -> None:
         """Let those processes of ``replicas`` fail that have started by ``until_s``."""
@@ -137,6 +145,12 @@ class Account:
             if cost.is_silent and any(one.restarts or one is costs.PAUSE for one in later):
                 total_s += costs.SECOND_FAULT_S
         return total_s
+
+    def shard_end_s(self, now: float) -> float:
+        """Return for how long the step that commits ``now`` may have waited for storage at a shard's end."""
+        outages = (one for one in self.charges if one.cost is costs.STORAGE_OUTAGE)
+        slow_s = sum(max(0.0, min(now, one.over_s) - max(self.committed_s, one.at_s)) for one in outages)
+        return min(slow_s, len(self._ending_shards) * costs.SHARD_END_CALLS * costs.STORAGE_CALL_S)
 
     def due_s(self) -> float:
         """Return the time by which all replicas must have trained a step again."""

@@ -34,6 +34,8 @@ RECONNECT_S: Final = 3.0  # an outage of the store is over only when all have co
 END_S: Final = 5.0  # for a script's export, and the exits of all processes
 SILENT_STALL_S: Final = 20.5  # a commit waits half a second for the silent replica, and the next round 20
 SECOND_FAULT_S: Final = 10.0  # until a replica that does not answer the abort of a round is left out
+SHARD_END_CALLS: Final = 4  # the "few storage calls" where a shard of an iterable dataset ends
+STORAGE_CALL_S: Final = 2.0
 GOODPUT_ERROR: Final = 0.05
 UNCOUNTED_S: Final = 5.0  # what a killed launcher may leave out of the goodput
 
@@ -147,7 +149,8 @@ NOTES: Final = f"""\
 - If other hosts can take over, a network outage of over {GRACE_S:g} s may lose the unsaved steps. The limit
   is {HOST_GRACE_S:g} s if only one of the replica's hosts is cut off. A job of one replica is not restarted
   for a shorter freeze.
-- Where a shard of an iterable dataset ends, a step waits for a few storage calls, each for at most 2 s.
+- Where a shard of an iterable dataset ends, a step waits for a few storage calls, each for at most \
+{STORAGE_CALL_S:g} s.
 - A hang is *outside the measured steps* if it comes during a start, its first step or a pause, or after the
   loop. So is one in the retry after a hang, or at a [line where stalls recur](operate.md#waits-and-hangs)."""
 
@@ -156,6 +159,8 @@ TOLERANCES: Final = f"""\
   three saves, four transfers of the state, and {CATCH_UP_STEPS} steps with their replays.
 - Survivors also wait for slow replays, for a fetch that outlasts `catch_up.window`, and for one step if they
   take over the missing samples.
+- While the storage is down or slow, a step may wait for {SHARD_END_CALLS} calls for each shard that ends in
+  it. A shard with a short last batch ends in the step that reads it, or in the next.
 - A second fault that ends the round during a silent one adds {SECOND_FAULT_S:g} s to the stall.
 - Costs add up until all replicas have trained a step together. A replica that fails again by then, or within
   {STABLE_S:g} s, gets a backoff of up to {LONGEST_BACKOFF_S:g} s. It may be given up after {RETRIES} failures

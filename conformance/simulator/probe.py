@@ -93,6 +93,9 @@ class Probe:
         self.replayed.discard(step)
         self._wait(self.rank.waits + self._injector.effects.server_waits, is_in_hook=True)
 
+    def shard_ended(self, shard: int, rows: int) -> None:
+        self._judge.account.shard_ended(self.rank.replica, shard, has_short_batch=rows % BATCH > 0)
+
     def drew(self, step: int, samples: Sequence[int], numbers: bytes) -> None:
         self._judge.witness.drew(self.rank, (self.until, step, *samples), numbers)
 

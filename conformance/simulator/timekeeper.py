@@ -24,7 +24,8 @@ class Timekeeper:
         account = self._account
         late_s = now - account.committed_s - self._history.step_s
         if account.has_quorum():
-            account.stalled_s += max(0.0, now - account.committed_s - costs.step_s(self._history))
+            allowed_s = costs.step_s(self._history) + account.shard_end_s(now)
+            account.stalled_s += max(0.0, now - account.committed_s - allowed_s)
             if account.stalled_s > account.stall_s():
                 bound = f"at most {account.stall_s():.1f} s in all are allowed"
                 self._report("stall", f"healthy replicas wait {late_s:.1f} s for step {step}, but {bound}")

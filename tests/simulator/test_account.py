@@ -29,6 +29,31 @@ class Timeline:
 
 
 @pytest.mark.parametrize(
+    ("slow_s", "ends", "stalls_s", "labels"),
+    [
+        pytest.param(60, [(0, 0, False)], [8], [], id="one shard"),
+        pytest.param(60, [(0, 0, False), (0, 1, False)], [16], [], id="two shards"),
+        pytest.param(60, [(0, 0, False), (1, 0, False)], [9], ["stall"], id="too many calls"),
+        pytest.param(60, [], [1], ["stall"], id="no shard ends"),
+        pytest.param(60, [(2, 0, False)], [1], ["stall"], id="at a replica that does not train"),
+        pytest.param(60, [(0, 0, False)], [0, 1], ["stall"], id="in the next step"),
+        pytest.param(60, [(0, 0, True)], [0, 8], [], id="after a short batch"),
+        pytest.param(60, [(0, 0, True)], [0, 0, 1], ["stall"], id="two steps after it"),
+        pytest.param(2, [(0, 0, False)], [3], ["stall"], id="longer than the fault"),
+        pytest.param(0, [(0, 0, False)], [1], ["stall"], id="healthy storage"),
+    ],
+)
+def test_slow_storage_may_stall_only_a_step_in_which_a_shard_ends(slow_s, ends, stalls_s, labels):
+    line = Timeline(2)
+    line.account.add(Charge(costs.STORAGE_OUTAGE, line.now, line.now + slow_s, lasts_s=slow_s))
+    for replica, shard, has_short_batch in ends:
+        line.account.shard_ended(replica, shard, has_short_batch)
+    for stall_s in stalls_s:
+        line.train(late_s=stall_s)
+    assert line.labels == labels
+
+
+@pytest.mark.parametrize(
     ("cost", "stalls_s", "labels"),
     [
         (costs.KILL, [0.9], []),

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import numpy as np
@@ -66,9 +66,11 @@ BUCKET_S: Final = 1e-3  # between two gradients, in which earlier buckets travel
 
 
 class Stream(IterableDataset[tuple[int]]):
-    """Gives one shard of its rows in order. A sample's number counts on through the epochs."""
+    """Gives one shard of its rows in order. A sample's number counts on through the epochs.
+    After the last row it calls ``ended`` with the shard and its number of rows."""
 
-    def __init__(self, shard: int = 0, shards: int = 1) -> None:
+    def __init__(self, ended: Callable[[int, int], None], shard: int = 0, shards: int = 1) -> None:
+        self._ended = ended
         self._rows = range(shard, STREAM_ROWS, shards)
         self._epoch = self._first = self._given = 0
 
@@ -80,6 +82,7 @@ class Stream(IterableDataset[tuple[int]]):
         for row in self._rows[self._given :]:
             self._given += 1
             yield (self._epoch * STREAM_ROWS + row,)
+        self._ended(self._rows.start, len(self._rows))
 
     def state_dict(self) -> dict[str, int]:
         return {"given": self._given}
@@ -173,10 +176,13 @@ class ScarceAllocator(CpuAllocator):
 
 
 def _data(probe: Probe) -> Any:
+    def ended(shard: int, rows: int) -> None:  # a copy of the dataset would copy the probe of a bound method
+        probe.shard_ended(shard, rows)
+
     if "shards" in probe.history.habits:
-        return Sharded(lambda *shard: DataLoader(Stream(*shard), BATCH), BATCH, bookmark_every=2)
+        return Sharded(lambda *shard: DataLoader(Stream(ended, *shard), BATCH), BATCH, bookmark_every=2)
     if "stream" in probe.history.habits:
-        return DataLoader(Stream(), BATCH)
+        return DataLoader(Stream(ended), BATCH)
     return DataLoader(TensorDataset(torch.arange(probe.samples)), BATCH, shuffle=True)
 
 
