@@ -25,13 +25,24 @@ def run(*args):
 
 
 @pytest.mark.parametrize(
-    "file", ["table.toml", "runtime.toml", "scale.toml", "simulator.toml", "simulator_blind.toml"]
+    "file",
+    [
+        "table.toml",
+        "runtime.toml",
+        "scale.toml",
+        "simulator.toml",
+        "simulator_blind.toml",
+        "guarantees_blind.toml",
+    ],
 )
 def test_every_mutant_fits_the_sources_and_can_be_compiled(file):
     table = mutants(file)
-    assert len(table) >= {"scale.toml": 12, "simulator.toml": 20, "simulator_blind.toml": 18}.get(
-        file, 30
-    ) and len({mutant.name for mutant in table}) == len(table)
+    assert len(table) >= {
+        "scale.toml": 12,
+        "simulator.toml": 20,
+        "simulator_blind.toml": 18,
+        "guarantees_blind.toml": 10,
+    }.get(file, 30) and len({mutant.name for mutant in table}) == len(table)
     for mutant in table:
         assert mutant.rule and mutant.edit
         for module, source in bent_sources(mutant).items():

@@ -126,11 +126,13 @@ def test_a_framework_is_refused_with_the_name_that_it_lacks_and_not_by_its_numbe
             versions.check_method("torchtitan", type(engine).step, **changed)
 
 
-# resume_from_checkpoint without a launcher needs these. Making them public would be a lasting promise.
+# Most serve resume_from_checkpoint without a launcher. Making them public would be a lasting promise.
 WITHOUT_LAUNCHER = {
     ("_log_history", "ftruntime.formats"),  # a resume reads the stored history
     ("huggingface", "ftruntime.train.model.replica_collectives"),  # and the ranks agree on what is still due
     ("huggingface_checks", "ftruntime.train.membership.srun"),
+    ("huggingface_epochs", "ftruntime.train.feeds._sampler_shares"),  # an epoch of a sampler split by rank
+    ("huggingface_epochs", "ftruntime.train.feeds.samplers"),
     ("huggingface_resume", "ftruntime.checkpoints.choice"),
     ("huggingface_resume", "ftruntime.checkpoints.earlier_notes"),
     ("huggingface_resume", "ftruntime.formats"),
