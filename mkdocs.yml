@@ -115,6 +115,7 @@ nav:
       - benchmarks/scale/planted_bugs.md
       - benchmarks/scale/rank_costs.md
       - benchmarks/suites/README.md
+      - benchmarks/suites/default_effort.md
       - benchmarks/suites/mutants.md
       - benchmarks/suites/simulator.md
       - benchmarks/training/accuracy.md
