@@ -92,16 +92,17 @@ def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[st
     }
 
 
-def _counted(count: int, one: str, many: str = "") -> str:
+def plural(count: int, one: str, many: str = "") -> str:
+    """Return ``count`` with its noun: ``1 step``, ``1,024 steps``."""
     return f"{count:,} {one if count == 1 else many or f'{one}s'}"
 
 
 def _steps(seen: Evidence, has_held: bool) -> str:
-    text = f"{_counted(seen.commits, 'step')}{', each all-or-nothing' * has_held}"
-    text += f" on {_counted(seen.ranks_run, 'rank')}"
+    text = f"{plural(seen.commits, 'step')}{', each all-or-nothing' * has_held}"
+    text += f" on {plural(seen.ranks_run, 'rank')}"
     if seen.ranks_run < seen.ranks:
         text += f" that stood for all {seen.ranks:,}"
-    return f"{text}; {_counted(seen.aborts, 'retry', 'retries')}" if seen.aborts else text
+    return f"{text}; {plural(seen.aborts, 'retry', 'retries')}" if seen.aborts else text
 
 
 def gradient_lines(seen: Evidence) -> list[str]:
@@ -129,7 +130,7 @@ def untested_gradients(seen: Evidence) -> str:
 def _recoveries(counts: Counts, seen: Evidence, has_held: bool) -> str:
     clauses = []
     if seen.recoveries:
-        clauses.append(_counted(seen.recoveries, "recovery", "recoveries"))
+        clauses.append(plural(seen.recoveries, "recovery", "recoveries"))
         equal = "bitwise equal across replicas" if has_held else "compared bitwise"
         if not counts["equality"]["checked"]:
             same = "replicas applied the same updates" if has_held else "the updates were compared"
@@ -137,9 +138,9 @@ def _recoveries(counts: Counts, seen: Evidence, has_held: bool) -> str:
         elif seen.model_positions == seen.positions:
             clauses.append(f"state {equal}")
         elif seen.model_positions:
-            placeholders = _counted(seen.positions - seen.model_positions, "placeholder")
+            placeholders = plural(seen.positions - seen.model_positions, "placeholder")
             clauses.append(
-                f"state {equal} ({_counted(seen.model_positions, 'real shard')} and {placeholders} each)"
+                f"state {equal} ({plural(seen.model_positions, 'real shard')} and {placeholders} each)"
             )
         else:
             clauses.append(f"state of a placeholder model {equal}")

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from conformance.checker._lost import rounds_text
-from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines, untested_gradients
+from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines, plural, untested_gradients
 from emulator.gpu.models import model_name
 from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
@@ -83,13 +83,9 @@ def announce(rehearsal: Rehearsal) -> None:
     if not rehearsal.replicas:
         click.echo(f"{PREFIX}starting your program on mock GPUs ({rehearsal.gpus})", err=True)
         return
-    faults = f", with {_counted(len(rehearsal.faults), 'fault')} to inject" if rehearsal.faults else ""
-    size = f"{_counted(rehearsal.replicas, 'replica')} x {_counted(rehearsal.ranks, 'rank')}"
+    faults = f", with {plural(len(rehearsal.faults), 'fault')} to inject" if rehearsal.faults else ""
+    size = f"{plural(rehearsal.replicas, 'replica')} x {plural(rehearsal.ranks, 'rank')}"
     click.echo(f"Starting {size} on mock {model_name(rehearsal.gpus).upper()} GPUs{faults}", err=True)
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
 def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None, keep: bool) -> int:
