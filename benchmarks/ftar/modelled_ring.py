@@ -6,12 +6,15 @@ python -m benchmarks.ftar.modelled_ring
 from __future__ import annotations
 
 import ctypes
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.pages import write_measured
+from benchmarks.pages import markdown, write_measured
+from emulator.timing.ring import bucket_seconds
+from fthsdp.validate.sizes import hidden_seconds
 from ftruntime.ftar.device import flags
 from ftruntime.ftar.device.engine import TILE_BYTES, operations
 from ftruntime.ftar.native import loop
@@ -22,6 +25,8 @@ from ftruntime.rank_memory import most_chunk_bytes
 
 GRADIENT_BYTES = 4 * 10**9  # of a rank: 8B parameters on 8 GPUs
 JOBS = ((4, 109 * 10**6), (4, 25 << 20), (12, 109 * 10**6))  # replicas, and the bytes of a bucket
+LATENCIES_US = (5, 60)  # between neighbouring hosts, and between buildings
+STEPS = ((10, 8), (1, 1), (1, 8))  # seconds, and microbatches
 
 
 class Hardware(NamedTuple):
@@ -45,17 +50,24 @@ def share_of_line_rate(
     slots = Ftar().slots
     chunk_bytes = min(Ftar().chunk_bytes, most_chunk_bytes(sum(buckets), slots))
     shape = geometry(buckets, replicas, chunk_bytes, slots, pipelined=not as_on_cpus)
-    setups = [_setup(shape, index, 2 if as_on_cpus else flags.BLOCKS) for index in range(replicas)]
+    sent_bytes = sum(buckets) * shape.steps / replicas
+    return sent_bytes / (1e6 * round_seconds(shape, hardware)) / hardware.nic_bytes_per_us
+
+
+def round_seconds(shape: Geometry, hardware: Hardware) -> float:
+    """Return how long the modelled ring takes for the buckets of ``shape``, which are all ready."""
+    blocks = flags.BLOCKS if shape.pipelined else 2
+    setups = [_setup(shape, index, blocks) for index in range(shape.members)]
     round_us = _library().round_us
     round_us.restype = ctypes.c_double
     took_us: float = round_us(
         np.array(hardware, np.float64).tobytes(),
         np.array(setups, np.int64).tobytes(),
-        b"".join(loop.chunk_table(shape, index) for index in range(replicas)),
+        b"".join(loop.chunk_table(shape, index) for index in range(shape.members)),
         operations(shape)[0],
-        not as_on_cpus,
+        shape.pipelined,
     )
-    return sum(buckets) * shape.steps / replicas / took_us / hardware.nic_bytes_per_us
+    return took_us / 1e6
 
 
 def _setup(shape: Geometry, index: int, blocks: int) -> loop.Setup:
@@ -76,6 +88,7 @@ def _setup(shape: Geometry, index: int, blocks: int) -> loop.Setup:
     )
 
 
+@cache
 def _library() -> ctypes.CDLL:
     native = Path(loop.__file__).parent
     options = [f"-DFTAR_{name}={getattr(flags, name)}" for name in loop.CONSTANTS]
@@ -84,18 +97,39 @@ def _library() -> ctypes.CDLL:
     return ctypes.CDLL(str(build_library(Path(__file__).with_suffix(".cpp"), options, key=headers)))
 
 
+def _rates_row(replicas: int, bucket_bytes: int, near: float, far: float) -> list[str]:
+    slow_kernel = share_of_line_rate(replicas, bucket_bytes, Hardware(overlaps=False))
+    unpipelined = share_of_line_rate(replicas, bucket_bytes, Hardware(), as_on_cpus=True)
+    shares = (near, far, slow_kernel, unpipelined)
+    return [str(replicas), f"{bucket_bytes / 1e6:.0f}", *(f"{share:.0%}" for share in shares)]
+
+
+def _hidden_row(replicas: int, bucket_bytes: int, latency_us: float, share: float) -> list[str]:
+    buckets = GRADIENT_BYTES // bucket_bytes
+    byte_s = 1e-6 / Hardware().nic_bytes_per_us
+    whole_s = 2 * (replicas - 1) / replicas * buckets * bucket_bytes * byte_s / share
+    formula_s = buckets * bucket_seconds(bucket_bytes, replicas, byte_s, latency_us / 1e6, Ftar())
+    hidden = [hidden_seconds(whole_s, *step, buckets) / whole_s for step in STEPS]
+    times = [f"{latency_us:g}", f"{1e3 * whole_s:.0f}", f"{1e3 * formula_s:.0f}"]
+    return [str(replicas), f"{bucket_bytes / 1e6:.0f}", *times, *(f"{each:.0%}" for each in hidden)]
+
+
 def main() -> None:
-    lines = [
-        "| replicas | bucket, MB | FTAR | with a slow kernel | with 15 µs of latency | without pipelining |",
-        "|---|---|---|---|---|---|",
-    ]
+    rates, hidden = [], []
     for job in JOBS:
-        kinds = (Hardware(), Hardware(overlaps=False), Hardware(latency_us=15))
-        shares = [share_of_line_rate(*job, hardware) for hardware in kinds]
-        shares.append(share_of_line_rate(*job, Hardware(), as_on_cpus=True))
-        lines.append(f"| {job[0]} | {job[1] / 1e6:.0f} | {' | '.join(f'{one:.0%}' for one in shares)} |")
-    print("Modelled share of the line rate:", *lines, sep="\n")
-    write_measured(Path(__file__).with_name("README.md"), "\n".join(lines), "modelled")
+        shares = {us: share_of_line_rate(*job, Hardware(latency_us=us)) for us in LATENCIES_US}
+        rates.append(_rates_row(*job, *shares.values()))
+        hidden += [_hidden_row(*job, us, share) for us, share in shares.items()]
+    ring = ["replicas", "bucket, MB"]
+    kinds = [*(f"{us} µs" for us in LATENCIES_US), "5 µs, slow kernel", "5 µs, without pipelining"]
+    steps = [f"hidden: {seconds} s in {microbatches}" for seconds, microbatches in STEPS]
+    tables = {
+        "modelled": markdown([*ring, *kinds], rates),
+        "hidden": markdown([*ring, "latency, µs", "all-reduce, ms", "formula, ms", *steps], hidden),
+    }
+    for marker, table in tables.items():
+        print(table, end="\n\n")
+        write_measured(Path(__file__).with_name("README.md"), table, marker)
 
 
 if __name__ == "__main__":

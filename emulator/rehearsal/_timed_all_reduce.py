@@ -54,4 +54,5 @@ class TimedAllReduce:
         is_halved = ftar.sums == "ftar" and ftar.wire_dtype == "bfloat16"
         size = ftar.buckets[bucket] // (2 if is_halved else 1)
         name = "all-reduce between replicas"
-        return timing.Work(name, "all_reduce", bytes=size, group=self._group, ranks=self._config.replicas)
+        work = timing.Work(name, "all_reduce", bytes=size, group=self._group, ranks=self._config.replicas)
+        return work._replace(by_ftar=ftar.sums == "ftar")

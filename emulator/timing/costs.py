@@ -12,6 +12,9 @@ from pathlib import Path
 
 import msgspec
 
+from ftruntime.protocol.config import Ftar
+
+from .ring import bucket_seconds
 from .work import FAMILY_OF, UNFITTED_KINDS, UNFITTED_NAMES, Work
 
 FILE = Path(__file__).with_name("costs.json")
@@ -98,6 +101,9 @@ class Costs(msgspec.Struct, frozen=True):
 
     def _collective_seconds(self, work: Work, rate: Rate) -> float:
         """Return a collective's time: hop latencies plus transfer on the slower of NVLink and the network."""
+        if work.by_ftar:
+            byte_s = 8e-9 / (NETWORK_SHARE * self.network_gbps)
+            return bucket_seconds(work.bytes, work.ranks, byte_s, NETWORK_HOP_S, Ftar())
         ranks = work.ranks
         hosts = ranks / work.per_host
         others = (ranks - 1) / ranks

@@ -17,7 +17,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from .work import Work
 
-FORMAT: Final = 1
+FORMAT: Final = 2  # 2 adds ``Work.by_ftar``
 MAX_STEPS: Final = 6
 MAX_ENTRIES: Final = 3_000_000
 MAX_DEVICES: Final = 128  # as in backend.cpp; the number of a stream is its id times this, plus its device

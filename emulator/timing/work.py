@@ -38,6 +38,7 @@ class Work(NamedTuple):
     group:     names the communicator of a collective, or the sender and the receiver of a send
     ranks:     the size of that group
     per_host:  how many of its ranks share a host
+    by_ftar:   whether an all-reduce runs on FTAR's ring, and not on NCCL's tree
     """
 
     name: str
@@ -48,6 +49,7 @@ class Work(NamedTuple):
     group: str = ""
     ranks: int = 1
     per_host: int = 1
+    by_ftar: bool = False
 
 
 def product(name: str, kind: str, left: Sequence[int], right: Sequence[int], item_bytes: int) -> Work:

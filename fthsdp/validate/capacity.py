@@ -7,6 +7,7 @@ suggests it. Candidate settings are checked with ``suggest`` off, so that the se
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Iterable
 
 import msgspec
@@ -22,6 +23,7 @@ from .labels import label
 from .sizes import (
     BACKWARD,
     checkpoint_bytes,
+    exposed_seconds,
     fetch_seconds,
     ftar_seconds,
     gpu_bytes,
@@ -31,7 +33,6 @@ from .sizes import (
     sizes,
     storage_seconds,
     tap_seconds,
-    uplink_seconds,
     with_best_storage,
 )
 from .survey import survey
@@ -39,6 +40,7 @@ from .survey import survey
 BUSY = 0.5  # usable share of the store's write rate; the rest is for bursts after a failure
 RENEWALS = 3  # per lease period
 LONGEST_WINDOW = 1024
+MOST_GBPS = 10**9  # beyond any building's link
 ABOUT_TIME = ("timeouts.", "step_seconds")  # prefixes of error messages about timeouts
 HOPELESS = 0.5  # of the accepted training time; with a quorum for less, no error of the arithmetic matters
 SPARE = 1.25  # margin of a suggested timeout over its minimum
@@ -106,14 +108,30 @@ def network(job: PlannedJob, suggest: bool = True) -> Check:
     rings = 2 if job.shrinks else 1  # of a GPU that owns two positions
     used, limit = rings * ftar_seconds(job), BACKWARD * job.model.step_seconds
     why = f"the all-reduce between replicas takes {used:,.2f} s, the backward pass {limit:,.1f} s"
-    needed = job.cluster.nic_gbps * used / limit
-    mend = "" if used <= limit or not suggest else _larger_replicas(job, network) or (
-        f"set cluster.nic_gbps to {math.ceil(needed)}: a faster network"
-    )  # fmt: skip
-    if suggest and job.cluster.uplink_gbps and (busy := rings * uplink_seconds(job)) > limit:
-        needed = job.cluster.uplink_gbps * busy / limit
-        mend = f"set cluster.uplink_gbps to {math.ceil(needed * 1.01)}: a faster link between the buildings"
+    if used:
+        why += f"; {1 - exposed_seconds(job) / ftar_seconds(job):.0%} of it is hidden"
+    mend = "" if used <= limit or not suggest else _network_remedy(job)
     return Check(name="network", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
+
+
+def _network_remedy(job: PlannedJob) -> str:
+    """Suggest a setting with which the all-reduce fits. No faster link helps where latency limits it."""
+    if job.cluster.uplink_gbps and (gbps := _least_gbps(job, "cluster.uplink_gbps")):
+        return f"set cluster.uplink_gbps to {gbps}: a faster link between the buildings"
+    if larger := _larger_replicas(job, network):
+        return larger
+    if gbps := _least_gbps(job, "cluster.nic_gbps"):
+        return f"set cluster.nic_gbps to {gbps}: a faster network"
+    if network(changed(changed(job, "cluster.nic_gbps", MOST_GBPS), "cluster.uplink_gbps", None), False).ok:
+        return "raise both cluster.nic_gbps and cluster.uplink_gbps: a faster network"
+    return "lower model.buckets or lengthen the step: no faster network helps against each bucket's latency"
+
+
+def _least_gbps(job: PlannedJob, path: str) -> int | None:
+    """Return the lowest rate of the setting ``path`` with which the network check passes, if there is one."""
+    rates = range(1, MOST_GBPS)
+    first = bisect_left(rates, True, key=lambda gbps: network(changed(job, path, gbps), False).ok)
+    return rates[first] if first < len(rates) else None
 
 
 def catch_up(job: PlannedJob, suggest: bool = True) -> Check:

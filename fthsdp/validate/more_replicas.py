@@ -11,7 +11,7 @@ from .capacity import gpu_memory, network
 from .emulated import away_seconds, hang_share, lost_host_share, mtbf_seconds, silent_host_seconds
 from .job import PlannedJob, changed
 from .record import duration_text
-from .sizes import BACKWARD, ftar_seconds
+from .sizes import exposed_seconds, ftar_seconds
 
 SPLITS: Final = range(2, 9)  # further replicas gain little, and each GPU holds more of the model
 PAYS: Final = 0.01  # of the time; a smaller gain is not worth the memory and the second network
@@ -62,8 +62,5 @@ def _failures_cost(job: PlannedJob) -> float:
 
 
 def _all_reduce_cost(job: PlannedJob) -> float:
-    """Return the share of a step that waits for the all-reduce. Only the last microbatch's backward pass
-    hides any of it, from the first bucket on, and never the last bucket's."""
-    whole = ftar_seconds(job) / job.model.step_seconds
-    hidden = min(whole, BACKWARD / job.runtime.microbatches) * (1 - 1 / job.model.buckets)
-    return whole - hidden
+    """Return the share of a step that waits for the all-reduce."""
+    return exposed_seconds(job) / job.model.step_seconds

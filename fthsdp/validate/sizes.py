@@ -11,13 +11,15 @@ from typing import NamedTuple
 
 from emulator.cluster.network import Topology
 from emulator.devices.hardware import ComputeConfig, NetworkConfig
-from ftruntime.protocol.config import CatchUp
+from emulator.timing.ring import bucket_seconds
+from ftruntime.protocol.config import CatchUp, Ftar
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.proximity import ring_order
 from ftruntime.rank_memory import (
     GRADIENT_COPIES,
     GRADIENT_VALUE_BYTES,
     default_held_bytes,
+    most_chunk_bytes,
     most_state_copies,
     slot_bytes,
     wire_bytes,
@@ -148,17 +150,40 @@ def most_held_steps(job: PlannedJob) -> int:
 
 
 def ftar_seconds(job: PlannedJob) -> float:
-    """Return how long the all-reduce of a step's gradients takes, at the speed of the ring's slowest link."""
+    """Return how long the all-reduce of a step's gradients takes, if all links are like the slowest."""
     replicas = job.layout.replicas
     if replicas == 1:
         return 0.0
     network = network_of(job)
     topology = Topology(replicas, job.ranks_per_replica, network)
     tier = max(topology.tier((r, 0), ((r + 1) % replicas, 0)) for r in range(replicas))
-    byte = 8e-9 / network.nic_gbps * network.oversubscription ** max(0, tier - 1)
-    hops = 2 * (replicas - 1)
-    latency = network.latency_s * network.latency_factors[tier]
-    return max(hops * traffic_bytes(job) / replicas * byte, uplink_seconds(job)) + hops * latency
+    nic_s = link_bytes(job) * 8e-9 / network.nic_gbps * network.oversubscription ** max(0, tier - 1)
+    gradients, buckets, slots = sizes(job).gradients, job.model.buckets, job.runtime.slots
+    # A link's time for a byte of float32 gradient, however few bytes travel for it.
+    byte_s = max(nic_s, uplink_seconds(job)) / (2 * (replicas - 1) / replicas * gradients)
+    latency_s = network.latency_s * network.latency_factors[tier]
+    ftar = Ftar(chunk_bytes=min(job.runtime.chunk_mib << 20, most_chunk_bytes(gradients, slots)), slots=slots)
+    return buckets * bucket_seconds(gradients / buckets, replicas, byte_s, latency_s, ftar)
+
+
+def hidden_seconds(all_reduce_s: float, step_s: float, microbatches: int, buckets: int) -> float:
+    """Return how much of an all-reduce overlaps with computation. Only the last microbatch's backward pass
+    hides any of it, from the first bucket on, and never the last bucket's."""
+    return min(all_reduce_s, BACKWARD * step_s / microbatches) * (1 - 1 / buckets)
+
+
+def exposed_seconds(job: PlannedJob) -> float:
+    """Return how long a step waits for the all-reduce between replicas."""
+    whole_s = ftar_seconds(job)
+    return whole_s - hidden_seconds(
+        whole_s, job.model.step_seconds, job.runtime.microbatches, job.model.buckets
+    )
+
+
+def link_bytes(job: PlannedJob) -> float:
+    """Return how much one GPU sends to its neighbour in the ring in a step."""
+    replicas = job.layout.replicas
+    return 2 * (replicas - 1) / replicas * traffic_bytes(job)
 
 
 def crossings(job: PlannedJob) -> Counter[int]:
@@ -170,9 +195,7 @@ def crossings(job: PlannedJob) -> Counter[int]:
 
 def uplink_bytes(job: PlannedJob) -> float:
     """Return how much the rings of all positions send out of the busiest building in a step."""
-    replicas = job.layout.replicas
-    one_link = 2 * (replicas - 1) / replicas * traffic_bytes(job)
-    return max(crossings(job).values(), default=0) * job.ranks_per_replica * one_link
+    return max(crossings(job).values(), default=0) * job.ranks_per_replica * link_bytes(job)
 
 
 def uplink_seconds(job: PlannedJob) -> float:

@@ -4,10 +4,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.ftar.modelled_ring import JOBS, Hardware, share_of_line_rate
+from benchmarks.ftar.modelled_ring import JOBS, Hardware, round_seconds, share_of_line_rate
 from conformance.allreduce import Ring
+from emulator.timing.ring import bucket_seconds
 from ftruntime.ftar import Communicator, Engine, NativeLoop, communicator
 from ftruntime.ftar.device.processor import CpuStream
+from ftruntime.protocol.config import Ftar
 from ftruntime.protocol.geometry import Geometry
 
 from .memory_wire import MemoryWire, Net
@@ -49,3 +51,15 @@ def test_the_modelled_nic_is_busy_only_with_pipelining(job):
         < share_of_line_rate(*job, Hardware())
         < 1
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("gbps", "latency_us"), [(400, 2), (400, 14), (400, 60), (400 / 2.8, 30), (400 / 2.8**2, 60)]
+)
+def test_the_formula_of_forecasts_is_within_a_fifth_of_the_modelled_ring(gbps, latency_us):
+    hardware, ftar = Hardware(nic_bytes_per_us=125 * gbps, latency_us=latency_us), Ftar()
+    for members, size in [(2, 10**6), (2, 10**8), (4, 6 * 10**6), (4, 3 * 10**7), (12, 3 * 10**7)]:
+        shape = Geometry((size,) * 4, members, ftar.chunk_bytes, ftar.slots, pipelined=True)
+        formula_s = 4 * bucket_seconds(size, members, 8e-9 / gbps, latency_us / 1e6, ftar)
+        assert formula_s == pytest.approx(round_seconds(shape, hardware), rel=0.2), (members, size)

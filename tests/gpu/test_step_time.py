@@ -216,6 +216,11 @@ def test_an_all_reduce_between_two_hosts_takes_what_aws_has_published(gpu, gbps,
     assert on_network.seconds(work) == approx(published_s, rel=0.1)
 
 
+def test_a_small_bucket_takes_each_hop_of_ftars_ring():
+    work = Work("", "all_reduce", bytes=4096, ranks=12, by_ftar=True)
+    assert costs_of("h100").seconds(work) == approx(22 * (3 * 8e-6 + 8e-6) + 10e-6, rel=0.01)
+
+
 @pytest.mark.slow
 def test_the_published_runs_are_predicted_as_well_as_the_manual_says():
     judged = [run for run in read_runs() if run.tokens_per_s and run.use == "judged"]

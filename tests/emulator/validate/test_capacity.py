@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from emulator.cluster.network import Network
+from emulator.timing.ring import bucket_seconds
 from fthsdp.validate.capacity import (
     capacity,
     catch_up,
@@ -23,7 +24,16 @@ from fthsdp.validate.capacity import (
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import parse_job, read_job
 from fthsdp.validate.plan import Requests, storage_requests
-from fthsdp.validate.sizes import crossings, ftar_seconds, network_of, sizes, write_gbytes
+from fthsdp.validate.sizes import (
+    crossings,
+    exposed_seconds,
+    ftar_seconds,
+    link_bytes,
+    network_of,
+    sizes,
+    write_gbytes,
+)
+from ftruntime.protocol.config import Ftar
 
 JOBS = Path(__file__).parents[3] / "examples/jobs"
 LLAMA = read_job(JOBS / "llama-405b-16k.yaml")
@@ -107,9 +117,9 @@ def test_too_little_memory_for_any_layout_is_reported():
 def test_mixed_precision_takes_float32_gradients_in_memory_and_on_the_network():
     job = _but(model__parameters=2048 * 2**28, model__activations_gib=0, runtime__microbatches=1)
     assert gpu_memory(job).used == 20 / 4 + 3 / 16
-    assert ftar_seconds(changed(job, "runtime.wire_dtype", "bfloat16")) == pytest.approx(
-        ftar_seconds(job) / 2, rel=0.02
-    )
+    halved = changed(job, "runtime.wire_dtype", "bfloat16")
+    assert link_bytes(halved) == link_bytes(job) / 2
+    assert ftar_seconds(halved) == pytest.approx(ftar_seconds(changed(job, "cluster.nic_gbps", 800)))
 
 
 @pytest.mark.parametrize(("buildings", "expected"), [(1, 0), (3, 3), (5, 5), (12, 12)])
@@ -128,8 +138,39 @@ def test_one_replica_makes_the_requests_of_a_save_and_a_restore():
 def test_the_slowest_link_of_the_ring_is_that_of_the_emulated_network(uplink_gbps):
     job = changed(read_job(JOBS / "paper-98k.yaml"), "cluster.uplink_gbps", uplink_gbps)
     latency, byte = Network(12, 8192, network_of(job)).link((0, 0), (1, 0))
-    hops = 22
-    assert ftar_seconds(job) == pytest.approx(hops * (sizes(job).gradients / 12 * byte + latency))
+    each_s = bucket_seconds(sizes(job).gradients / 32, 12, byte, latency, Ftar())
+    assert ftar_seconds(job) == pytest.approx(32 * each_s)
+    assert ftar_seconds(job) > 22 * (sizes(job).gradients / 12 * byte + 32 * latency)
+
+
+def _between_buildings(replicas, bucket_bytes, buckets):
+    """A job whose ring has the hardware of benchmarks/ftar/modelled_ring.py, with 60 µs of latency."""
+    return parse_job(
+        f"cluster: {{gpus: {8 * replicas}, buildings: {replicas}, nic_gbps: 388, oversubscription: 1}}\n"
+        f"model: {{parameters: {2 * bucket_bytes * buckets}, buckets: {buckets}, step_seconds: 1}}\n"
+        f"layout: {{replicas: {replicas}}}\n",
+    )
+
+
+@pytest.mark.parametrize(
+    ("replicas", "bucket_bytes", "buckets", "modelled_share"),
+    [(4, 109 * 10**6, 36, 0.88), (4, 25 << 20, 152, 0.495), (12, 109 * 10**6, 36, 0.668)],
+)
+def test_each_bucket_pays_the_latency_of_its_ring(replicas, bucket_bytes, buckets, modelled_share):
+    job = _between_buildings(replicas, bucket_bytes, buckets)
+    assert link_bytes(job) / ftar_seconds(job) / 48.5e9 == pytest.approx(modelled_share, rel=0.1)
+
+
+def test_no_faster_network_is_suggested_against_latency():
+    job = changed(_between_buildings(2, 10**5, 5000), "cluster.uplink_gbps", 10**5)
+    assert not network(job).ok and network(job).mend.startswith("lower model.buckets")
+    assert network(changed(job, "model.buckets", 50)).ok
+
+
+def test_only_the_last_backward_pass_hides_the_all_reduce():
+    job = _between_buildings(4, 109 * 10**6, 36)
+    assert exposed_seconds(changed(job, "runtime.microbatches", 1)) == pytest.approx(ftar_seconds(job) / 36)
+    assert exposed_seconds(job) == pytest.approx(ftar_seconds(job) - 2 / 3 / 8 * 35 / 36)
 
 
 @pytest.mark.parametrize(
