@@ -111,7 +111,6 @@ nav:
       - benchmarks/scale/emulator.md
       - benchmarks/scale/load.md
       - benchmarks/scale/one_run.md
-      - benchmarks/scale/phases.md
       - benchmarks/scale/planted_bugs.md
       - benchmarks/scale/rank_costs.md
       - benchmarks/suites/README.md
@@ -125,7 +124,6 @@ nav:
       - benchmarks/training/plain_loop.md
       - benchmarks/training/shrink.md
       - benchmarks/training/slow_saves.md
-      - benchmarks/training/stream_restarts.md
   - Internals:
       - docs/design.md
       - CONTRIBUTING.md

@@ -27,7 +27,8 @@ from benchmarks.pages import machine, markdown, seconds_text, versions, write_me
 from benchmarks.training import lora_costs
 from tests.conformance.compared_jobs import Ours, Shape, lighthouse
 
-PARTS = ("alone", "replicas", "kills", "lora", "storage", "pauses", "recoveries")
+ON_THE_PAGE = ("alone", "replicas", "kills", "lora", "storage", "pauses")
+PARTS = (*ON_THE_PAGE, "recoveries")
 RECOVERIES = 10
 COMPARED = ["state", "what", "fthsdp", "compared with", "ratio", "ratio of CPU time"]
 
@@ -180,7 +181,7 @@ def main() -> None:
     parser.add_argument(
         "--torchft-python", metavar="PATH", default="", help="an interpreter that has torchft"
     )
-    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=ON_THE_PAGE)
     parser.add_argument("--megabytes", type=int, nargs="+", default=[60, 600], help="multiples of 60")
     parser.add_argument("--runs", type=int, default=3, help="of one process's start and resume")
     parser.add_argument("--kills", type=int, default=30)
@@ -202,6 +203,8 @@ def main() -> None:
         parser.error(f"give at least one run, not {options.runs}")
     if min(options.rates) < 1:
         parser.error(f"give rates of at least 1 MB/s, not {options.rates}")
+    if options.write and (options.release or "recoveries" in options.only):
+        parser.error("the page compares no versions: give --release and the part recoveries without --write")
     systems = {"fthsdp": sys.executable, **dict(options.release)}
     where = f"{machine()}. The load average was {os.getloadavg()[0]:.1f} at the start."
     needs_plain = {"alone", "replicas"} & set(options.only)
