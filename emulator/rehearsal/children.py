@@ -44,7 +44,9 @@ class Children:
             return
         (folder / management.NVML).symlink_to(nvml)
         command = shlex.join([sys.executable, "-m", f"_fthsdp.{management.__name__}"])
-        (folder / "nvidia-smi").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        # Only ranks have mock GPUs. A node asks too, and should not wait for an interpreter to learn that.
+        check = f'[ -n "${management.VARIABLE}" ] || {{ echo "No devices were found" >&2; exit 6; }}'
+        (folder / "nvidia-smi").write_text(f'#!/bin/sh\n{check}\nexec {command} "$@"\n')
         (folder / "nvidia-smi").chmod(0o700)
         for name in ("PATH", "LD_LIBRARY_PATH"):
             os.environ[name] = os.pathsep.join(filter(None, (str(folder), os.environ.get(name))))
