@@ -23,6 +23,7 @@ from ftruntime.wire import closed_in_children
 
 INCOMPLETE: Final = "incomplete"  # an empty file beside journals that lack entries
 LAUNCHER: Final = "launcher.log"
+SHORT_WINDOW_BITS: Final = 10
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -43,7 +44,7 @@ class Journal:
 
     def __call__(self, entry: Entry) -> None:
         """Append ``entry``. Raises OSError if the disk is full; then nothing of the entry is in the file."""
-        payload = zlib.compress(_encode([entry]), 1)
+        payload = _compressed(_encode([entry]))
         if self._size_bytes > self._limit_bytes:
             self._rotate()
         try:
@@ -68,6 +69,14 @@ class Journal:
 
     def close(self) -> None:
         self._file.close()
+
+
+def _compressed(data: bytes) -> bytes:
+    if len(data) > 1 << SHORT_WINDOW_BITS:
+        return zlib.compress(data, 1)
+    # By default zlib clears 128 KiB of tables for each entry, which pushes the rank's data out of the cache.
+    compressor = zlib.compressobj(1, wbits=SHORT_WINDOW_BITS, memLevel=2)
+    return compressor.compress(data) + compressor.flush()
 
 
 def delete_journal(path: Path) -> None:

@@ -115,6 +115,8 @@ def survey_of(rank: Activity, late: bool) -> Survey:
 def merge(surveys: Collection[Survey], asked: Collection[Group] = ()) -> Survey:
     """Merge the activity summaries of several sets of ranks into one of bounded size. If there are too many
     process groups to keep the collective counts of all, those in ``asked`` are kept first."""
+    if all(survey == Survey(unseen=survey.unseen) for survey in surveys):  # as in each healthy second
+        return Survey(unseen=sum(survey.unseen for survey in surveys))
     waits: Counter[Collective] = Counter()
     finished: dict[Group, int] = {}
     for survey in surveys:

@@ -140,6 +140,7 @@ class Link:
         self.address = address
         self._token = token
         self._me = me
+        self.mate = address[0] == me().replica  # whether the peer belongs to the same replica as this rank
         self._callbacks = callbacks
         self._turn = turn
         self._room = room
@@ -157,11 +158,6 @@ class Link:
         self._attempt: Dial | None = None
         self._is_interrupted = False  # since a connection or a dial to this life has failed
         self._has_sent = self._is_checking = False
-
-    @property
-    def mate(self) -> bool:
-        """Whether the peer belongs to the same replica as this rank."""
-        return self.address[0] == self._me().replica
 
     @property
     def is_connected(self) -> bool:
