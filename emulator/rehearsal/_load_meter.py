@@ -280,4 +280,5 @@ class LoadMeter:
 
 
 def _descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    folder = "/proc/self/fd"
+    return os.stat(folder).st_size or len(os.listdir(folder))  # Linux gives the count from 6.2 on
