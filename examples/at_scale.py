@@ -40,6 +40,7 @@ job = Trainer(
     max_norm=1.0,
     save_every=3,
     audit=True,
+    config={"max_stream_lag": 1},  # so that survivors take over a lost replica's data at any job size
 )
 for step in job.steps(until=args.steps):
     for x in step:
