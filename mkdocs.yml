@@ -102,6 +102,7 @@ nav:
       - benchmarks/crashtest/mutants.md
       - benchmarks/forecasts/gpu_loss.md
       - benchmarks/forecasts/example_jobs.md
+      - benchmarks/forecasts/job_costs.md
       - benchmarks/frameworks/stock.md
       - benchmarks/ftar/README.md
       - benchmarks/rehearsal/README.md

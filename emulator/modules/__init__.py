@@ -1,6 +1,6 @@
 """Mocks of a model's modules: real shapes, hooks and collectives, without arithmetic or memory.
 
-docs/emulate.md explains how to use them, and which parts still run for real.
+emulator/README.md explains how to use them, and which parts still run for real.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ def mock_modules(model: nn.Module) -> nn.Module:
 
     Parameters keep their shapes and take no memory. Hooks fire in their usual order. FSDP2's collectives
     carry a millionth of the real data. Gradients exist but hold no values, and the model's outputs are zeros.
-    Raises ConfigError if the model cannot be mocked (docs/emulate.md).
+    Raises ConfigError if the model cannot be mocked (emulator/README.md).
     """
     if not hasattr(model, MARK):
         if any(not parameter.is_meta for parameter in model.parameters()):

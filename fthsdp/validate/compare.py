@@ -54,7 +54,7 @@ class Part(msgspec.Struct, frozen=True):
 
 SAVINGS = "tests/emulator/validate/test_savings.py"
 
-# What the stall of the published system is made of, this runtime's phases (docs/emulate.md), why they
+# What the stall of the published system is made of, this runtime's phases (emulator/README.md), why they
 # are shorter, and the test that shows it on the real protocol.
 _PARTS = (
     ("notice the failure", COLLECTIVE_TIMEOUT_S, ("detect",),

@@ -42,7 +42,7 @@ def stalled_share(lost: Mapping[str, float]) -> float:
 class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one seed. ``effective`` and ``lost`` are shares of its virtual time, and add up to 1.
 
-    lost:       the share lost to each phase of a stall (docs/emulate.md), and to absent replicas
+    lost:       the share lost to each phase of a stall (emulator/README.md), and to absent replicas
     checked:    invariant -> [times checked, times violated]
     failures:   one line for each problem found in the run; empty if there is none
     trace_hash: a hash of the run's log. Equal settings and faults give the same hash on every machine
@@ -92,7 +92,7 @@ class ProgressFile(Progress):
 def run_seed(job: PlannedJob, seed: int, keep: Path | None = None, noted: Path | None = None) -> SeedResult:
     """Emulate ``seed`` of ``job`` and check its log.
 
-    keep:   the folder for the run's output files (docs/emulate.md), or None to discard them
+    keep:   the folder for the run's output files (emulator/README.md), or None to discard them
     noted:  a progress file, to which the run writes the number of steps committed so far
     Raises ConfigError.
     """

@@ -1,4 +1,4 @@
-"""The rule that attributes lost time to the phases of a stall (``docs/emulate.md``).
+"""The rule that attributes lost time to the phases of a stall (``emulator/README.md``).
 
 The time between two commits is a *gap*. The duration of one undisturbed step counts as useful. The rest of
 the gap is lost, and is attributed to the phase in which it falls. ``StallClock`` applies that live, commit by
