@@ -177,7 +177,7 @@ def main() -> None:
     for page, marker, text in (
         (own, "inputs", table("", inputs)),
         (own, "failures", table("failure, and its share of all", each_failure)),
-        (ROOT / "docs/results.md", "calculated", table("calculated share", shares)),
+        (ROOT / "docs/results.md", "From job_costs.py", table("calculated share", shares)),
     ):
         print(text, end="\n\n")
         write_measured(page, text, marker)
