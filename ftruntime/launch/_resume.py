@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import shlex
@@ -31,14 +32,16 @@ def checked_words(text: str) -> list[str]:
     return words
 
 
-def begin_launch(command: Sequence[str], folder: Path, has_run: bool) -> None:
+def begin_launch(text: str, command: Sequence[str], folder: Path, has_run: bool) -> None:
     """Note the script's ``command`` beside the records, and warn if they may not be of this training. A
-    launcher whose nodes run the script has no command. Raises OSError."""
+    launcher whose nodes run the script has no command. Raises OSError, and ConfigError if the script would
+    begin anew although the folder's job has run."""
     records, line = folder / RECORDS, shlex.join(command)
-    if has_run and not records.exists():
-        say(
-            f"the earlier launch in {folder} had no --resume, so its checkpoints are not known. Unless the "
-            "script's own arguments name one, it begins anew and may overwrite them"
+    if has_run and not records.exists() and not _has_option(command, text):
+        raise ConfigError(
+            f"the earlier launch in {folder} had no --resume, so its checkpoints are not known, and the "
+            "script could overwrite them: give another --folder, and to continue that training, name its "
+            "newest checkpoint in the script's own arguments"
         )
     records.mkdir(exist_ok=True)
     if not line:
@@ -50,6 +53,16 @@ def begin_launch(command: Sequence[str], folder: Path, has_run: bool) -> None:
             "for a new experiment, give another --folder"
         )
     noted.write_bytes(os.fsencode(line))
+
+
+def _has_option(command: Sequence[str], text: str) -> bool:
+    """Return whether the script's own arguments have the option that gets the checkpoint in ``text``."""
+    words = checked_words(text)
+    for before, word in itertools.pairwise(["", *words]):
+        if any(placeholder in word for placeholder in PLACEHOLDERS):
+            option = word.partition("=")[0] if "=" in word else before
+            return bool(option) and option in (one.partition("=")[0] for one in command)
+    return set(words) <= set(command)
 
 
 def next_arguments(text: str, folder: Path, is_restart: bool) -> tuple[str, ...]:

@@ -138,7 +138,7 @@ class LaunchedJob:
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
             if options.resume:
-                begin_launch(options.command, folder, has_run=(folder / "lives").exists())
+                begin_launch(options.resume, options.command, folder, has_run=(folder / "lives").exists())
             begin_with = self._open_folder(external)
             on_error.pop_all()
         key = checked_token(self._token)

@@ -8,6 +8,7 @@ import shutil
 import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from fthsdp.cli import main
 from ftruntime import resume_check, step_count
 from ftruntime.launch._resume import RECORDS, begin_launch, next_arguments
 from ftruntime.launch.command import launch
+from ftruntime.protocol.errors import ConfigError
 from tests.processes import Processes, free_port_pair
 
 
@@ -280,18 +282,40 @@ def test_the_error_for_a_script_that_has_begun_anew_advises_the_option(tmp_path)
     with Processes(tmp_path) as job:
         job.fthsdp("launch", "--nproc-per-node", 2, "train.py", "--epochs", 4)
         assert job.statuses() == [1] and "--resume='--resume {file}'" in job.output.splitlines()[-1]
+        job.fthsdp("launch", "--nproc-per-node", 2, "--resume=--resume {file}", "train.py", "--epochs", 4)
+        assert job.statuses() == [2] and "another --folder" in job.output.splitlines()[-1]
 
 
 @pytest.mark.parametrize(
     ("earlier", "has_run", "said"),
-    [("", False, ""), ("a.py --lr 1", True, ""), ("a.py --lr 2", True, "--folder"), ("", True, "overwrite")],
+    [("", False, ""), ("a.py --lr 1", True, ""), ("a.py --lr 2", True, "--folder")],
 )
 def test_a_launch_warns_if_the_folders_records_may_not_be_its_own(tmp_path, capsys, earlier, has_run, said):
     if earlier:
-        begin_launch(earlier.split(), tmp_path, has_run=False)
-    begin_launch(["a.py", "--lr", "1"], tmp_path, has_run)
+        begin_launch("-r {file}", earlier.split(), tmp_path, has_run=False)
+    begin_launch("-r {file}", ["a.py", "--lr", "1"], tmp_path, has_run)
     printed = capsys.readouterr().err
     assert said in printed and bool(printed) == bool(said)
+
+
+@pytest.mark.parametrize(
+    ("resume", "own", "is_refused"),
+    [
+        ("--resume {file}", "--lr 1", True),
+        ("--lr 1 --resume {file}", "--lr 1", True),
+        ("{file}", "--lr 1", True),
+        ("--init_from=resume", "--init_from=scratch", True),
+        ("--resume {file}", "--resume=ckpt-3.pt", False),
+        ("ckpt_path={file}", "ckpt_path=last.pt", False),
+        ("--init_from=resume", "--init_from=resume", False),
+    ],
+)
+def test_a_folder_that_has_run_without_the_option_needs_a_script_that_resumes(
+    tmp_path, resume, own, is_refused
+):
+    for _ in range(2):  # a refusal must not open the way for the next launch
+        with pytest.raises(ConfigError, match="another --folder") if is_refused else nullcontext():
+            begin_launch(resume, ["a.py", *own.split()], tmp_path, has_run=True)
 
 
 def test_the_option_implies_one_replica_and_leaves_the_scripts_own_alone():
