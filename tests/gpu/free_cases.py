@@ -85,6 +85,19 @@ def case_fsdp_groups_of_one_rank_in_one_of_several_replicas():
     compare_fsdp()
 
 
+def case_fsdp_groups_of_one_rank_hold_no_gradient_back():
+    """torch's allocator would not reuse such a block until the host has seen the GPU pass it."""
+    held_back, record_stream = [], machine.record_stream
+
+    def noted(address, stream):
+        record_stream(address, stream)
+        held_back.extend(block.requested for block in machine.blocks() if block.recorded_streams)
+
+    machine.record_stream = noted
+    compare(sharded)
+    assert 4 * (WIDTH + 1) * WIDTH not in held_back
+
+
 def two_branches(side, model, x):
     """Return the outputs of two layers. The second runs on ``side``, which first prepares its input."""
     main = torch.cuda.current_stream()

@@ -98,6 +98,8 @@ class FsdpGroup:
         self._reducing = trained  # the parameters in the flat gradient that comes next
         self._moved: set[Any] = set()  # the parameters whose unreduced gradients have memory of their own
         self._total: Tensor | None = None  # see ``use_as_gradient``
+        self._has_one_rank = self.mesh.size() == 1
+        self._pass_stream: Any = None  # on which a group of one rank has packed its newest flat gradient
 
     def hooked(self, hook: Callable[[Tensor], float | None]) -> AbstractContextManager[None]:
         """Within the block, call ``hook`` with each flat gradient, summed over the ranks. It always has the
@@ -136,6 +138,8 @@ class FsdpGroup:
 
     def _post_backward(self, *unused: Any) -> None:
         if self._group.reduce_grads:
+            if self._has_one_rank:
+                self._pass_stream = self._group.device_handle.current_stream()
             self._reducing = list(filter(_has_gradient, self._packed()))
             if self._reducing != list(self._start_of):
                 self._add_zeros()
@@ -194,15 +198,21 @@ class FsdpGroup:
             for param in self.params:
                 param.grad = None  # or FSDP would add to the total a second time (!)
         if total is not None and whole:
-            # The flat gradient is freed here, while this stream may not have read it yet. If its memory is
-            # the reduce-scatter stream's, the wait protects it, and ``record_stream`` does nothing. If it is
-            # any other stream's, as for a group of one rank in torch 2.16, the allocator holds it back.
-            scattering = self._group.comm_ctx.reduce_scatter_stream
-            scattering.wait_stream(torch.accelerator.current_stream())
-            flat.record_stream(scattering)
-            flat.data = total
+            self._await_reads()
+            flat.data = total  # which frees the flat gradient
         elif divisor is not None and divisor != 1:
             flat.div_(divisor)
+
+    def _await_reads(self) -> None:
+        """Keep the stream that owns the flat gradient's memory from reusing it before this one has read it.
+
+        That is the reduce-scatter stream, or for one rank in torch 2.16 that of the backward pass.
+        ``record_stream`` would hold every group's gradient back for as long as the host runs ahead.
+        """
+        reading = torch.accelerator.current_stream()
+        self._group.comm_ctx.reduce_scatter_stream.wait_stream(reading)
+        if self._has_one_rank:
+            self._pass_stream.wait_stream(reading)
 
     def _with_zeros(self, flat: Tensor) -> Tensor:
         whole = flat.new_empty(self.elements)
