@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes import Processes, free_port
+from tests.processes import ROOT, Processes, free_port
 
 HERE = Path(__file__).parent
 PATIENCE_S = 400
@@ -140,3 +140,21 @@ def test_a_job_finds_an_all_reduce_that_works_or_ends(
     assert re.search(said, output) and output.count("the job sums") == bool(trained), output
     steps = [str(trained)] * 12 if trained else []
     assert (status == 0, re.findall(r"step \d+ had (\d)", output)) == (bool(trained), steps), output
+
+
+def test_a_job_whose_two_ucx_cannot_be_kept_apart_sums_by_nccl_and_says_why(stand_in, tmp_path):
+    jemalloc = next(ROOT.glob(".venv/other-ucx/usr/lib/*/libjemalloc.so.2"), None)
+    if jemalloc is None:
+        pytest.skip("needs Debian's UCX and jemalloc: .ci/install")
+    libraries = {
+        "LD_LIBRARY_PATH": f"{stand_in['LD_LIBRARY_PATH']}:{jemalloc.parent}",
+        "LD_PRELOAD": f"{stand_in['LD_PRELOAD']} libucp.so.0 {jemalloc}",
+    }
+    with Processes(tmp_path, **stand_in | libraries) as job:
+        job.patience_s = PATIENCE_S
+        job.fthsdp("launch", "--replicas", 2, "--max-restarts", 0, "--", HERE / "choosing_job.py")
+        assert job.statuses() == [0], job.diagnosis()
+    assert re.search("the job sums by nccl.*libucs.so.0.*libjemalloc.so.2.*LD_PRELOAD", job.output), (
+        job.output
+    )
+    assert re.findall(r"step \d+ had (\d)", job.output) == ["2"] * 12
