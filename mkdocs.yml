@@ -41,6 +41,7 @@ nav:
       - Troubleshooting: docs/guides/troubleshooting.md
       - From torchrun or torchft: docs/guides/equivalents.md
   - Limits: docs/limits.md
+  - Versions of torch: docs/torch-versions.md
   - Reference:
       - Scripts:
           - docs/train.md

@@ -12,8 +12,13 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from ftruntime.compat.torch_version import require_torch
+from ftruntime.train import final_refusals
+
 from .adapters.versions import check_torchtitan, needs
 
+with final_refusals():
+    require_torch("fthsdp.titan")
 check_torchtitan()
 with needs("torchtitan"):
     import torchtitan.config

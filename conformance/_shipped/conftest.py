@@ -9,6 +9,16 @@ from unittest import mock
 import pytest
 
 from conformance._shipped import machine
+from ftruntime.compat.torch_version import require_torch
+from ftruntime.protocol.errors import ConfigError
+
+
+def pytest_pycollect_makemodule() -> None:
+    """End the run with one line on an old torch, before each file's import fails."""
+    try:
+        require_torch("pytest --pyargs conformance")
+    except ConfigError as error:
+        pytest.exit(str(error), 2)
 
 
 @pytest.fixture(autouse=True)

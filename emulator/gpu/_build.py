@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import importlib.util
-import runpy
 from pathlib import Path
 from typing import Final
 
+from ftruntime.compat.torch_version import torch_version
 from ftruntime.native import build_library, needs_compiling
 
 SOURCE: Final = Path(__file__).with_name("backend.cpp")
@@ -18,7 +18,7 @@ def _flags_and_key() -> tuple[list[str], str]:
     root = Path(spec.origin).parent
     flags = ["-std=c++20", "-O0", "-DNDEBUG", "-fvisibility-inlines-hidden", f"-I{root / 'include'}"]
     flags += [f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"]
-    return flags, runpy.run_path(str(root / "version.py"))["__version__"]
+    return flags, torch_version()
 
 
 def build_backend() -> Path:

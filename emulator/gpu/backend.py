@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import NamedTuple
 
 import torch
 
-from ftruntime.native import BuildError
-
 from ._build import build_backend
 
-OLDEST_TORCH = "2.13.0.dev0"  # torch compares it as a version
 FAILED, OUT_OF_MEMORY = -(2**63), 1 - 2**63
 _CALLBACK = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_int, *[ctypes.c_int64] * 3)
 
@@ -37,20 +33,13 @@ class Handlers(NamedTuple):
 _ARGUMENT_COUNTS = (2, 3, 1, 2, 2, 2, 1, 1, 1, 2)
 
 
-def build() -> Path:
-    """Return the C++ library for the installed torch. The first call compiles it. Raises BuildError."""
-    if torch.__version__ < OLDEST_TORCH:
-        raise BuildError(f"mock GPUs need torch 2.13 or newer, not {torch.__version__}: upgrade it")
-    return build_backend()
-
-
 class Backend:
     """Makes torch see ``devices`` CUDA devices for the rest of this process."""
 
     def __init__(self, devices: int, handlers: Handlers) -> None:
         self._handlers: tuple[Callable[..., int | None], ...] = handlers
         self.last_error: BaseException | None = None  # that no handler raises on purpose
-        self._library = library = ctypes.PyDLL(str(build()))
+        self._library = library = ctypes.PyDLL(str(build_backend()))
         library.mock_next_released.restype = library.mock_current_stream.restype = ctypes.c_int64
         library.mock_resize_storage.argtypes = ctypes.c_void_p, ctypes.c_int64
         library.mock_resize_storage.restype = ctypes.c_char_p

@@ -14,7 +14,9 @@ from typing import Any, NamedTuple
 import torch.nn.functional as F
 from torch import Tensor
 from torch.fx import GraphModule, Node
-from torch.fx.experimental.symbolic_shapes import is_concrete_int, optimization_hint
+from torch.fx.experimental.symbolic_shapes import is_concrete_int
+
+from ftruntime.compat.traced_sizes import traced_size
 
 from .machine import Machine, PlainTorch, host_view
 from .places import program_place
@@ -55,7 +57,7 @@ def count_tokens(machine: Machine, found: Sequence[Lookup]) -> None:
     """Record how many tokens the graph looks up in the embedding that has the largest vocabulary."""
     sizes = [(each.size, _example(each.indices).numel()) for each in found if each.name == "embedding"]
     if sizes:
-        vocabulary, tokens = max((optimization_hint(rows), optimization_hint(count)) for rows, count in sizes)
+        vocabulary, tokens = max((traced_size(rows), traced_size(count)) for rows, count in sizes)
         machine.recorder.count_tokens(tokens, vocabulary)
 
 

@@ -17,7 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.fx import GraphModule
-from torch.fx.experimental.symbolic_shapes import optimization_hint
+
+from ftruntime.compat.traced_sizes import traced_size
 
 from ..timing.work import Work
 from .block_masks import visited_share
@@ -119,7 +120,7 @@ def _tensors(graph: GraphModule) -> list[Tensor]:
 
 def _has_values(machine: Machine, tensor: Tensor) -> bool:
     limit_bytes = machine.compute_bytes * (1 if is_inexact(tensor) else INTEGER_FACTOR)
-    return optimization_hint(tensor.numel()) * tensor.itemsize <= limit_bytes
+    return traced_size(tensor.numel()) * tensor.itemsize <= limit_bytes
 
 
 class _SkippedKernel:

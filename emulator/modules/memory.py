@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from ftruntime.train.model.bucket_groups import local
+from ftruntime.train.torch_internals import param_groups_of
 
 from .model import mocked
 
@@ -66,6 +67,6 @@ def _optimizer(model: nn.Module, shards: dict[str, Tensor], optimizer: torch.opt
 
 
 def _whole(module: FSDPModule) -> int:
-    groups = module._get_fsdp_state()._fsdp_param_groups
+    groups = param_groups_of(module)
     sharded = [param.sharded_param for group in groups for param in group.fsdp_params]
     return sum(param.numel() * param.element_size() for param in sharded)

@@ -7,6 +7,8 @@ import zlib
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
+from ftruntime.train.torch_internals import param_groups_of
+
 from .mock import Common, Mock
 from .sharded import Bucket
 from .small import small, small_gradient
@@ -28,7 +30,7 @@ class Mocked:
         self.buckets = [
             Bucket(module, group, names, self.common.boundary)
             for module in reversed([m for m in model.modules() if isinstance(m, FSDPModule)])
-            for group in module._get_fsdp_state()._fsdp_param_groups
+            for group in param_groups_of(module)
         ]
         trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
         if self.buckets:

@@ -20,7 +20,8 @@ from pathlib import Path
 from ftruntime.launch.hook import HOOK, hook_variables
 from ftruntime.launch.ranks.forks import PR_SET_CHILD_SUBREAPER
 
-from ..gpu import backend, management
+from ..gpu import management
+from ..gpu._build import build_backend
 from ..gpu.models import VISIBLE_DEVICES
 from .settings import SETTINGS_VARIABLE, Rehearsal
 
@@ -33,7 +34,7 @@ class Children:
     def __init__(self, has_gpus: bool = True) -> None:
         if has_gpus:
             nvml = management.build_nvml()  # first, since another process may be compiling the rest
-            backend.build()  # here, so that an error is reported once
+            build_backend()  # here, so that an error is reported once
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
         self._earlier = _child_pids()
         self._folder = folder = Path(tempfile.mkdtemp(prefix="fthsdp-mock-gpu-"))

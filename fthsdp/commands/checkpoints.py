@@ -15,6 +15,7 @@ from ftruntime.checkpoints.inventory import Entry, checkpoints_of, inventory, la
 from ftruntime.checkpoints.jobs import stored_jobs
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import origin_of
+from ftruntime.compat.torch_version import require_torch
 from ftruntime.observe.stderr import plain
 from ftruntime.protocol.errors import ConfigError
 
@@ -41,6 +42,8 @@ def checkpoints(where: str, verify: bool, index: bool, as_json: bool) -> None:
     Exit status: 0 ok; 1 there is no checkpoint, or one is damaged or cannot be read; 2 bad input.
     """
     try:
+        if index:
+            require_torch("--index")
         place = _place(where)
         entries = inventory(place)
     except ConfigError as error:

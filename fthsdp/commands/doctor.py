@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from fthsdp.cli import UserError, to_write
 from ftruntime.checkpoints.object_path import location
+from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Endpoint, checked_token, local_address
@@ -98,6 +99,7 @@ def doctor(
     Exit status: 0 no check failed; 1 one did; 2 bad input.
     """
     try:
+        require_torch("the doctor")
         endpoint, token = _meeting_point(meeting, listen, interface)
         if checkpoints:
             location(checkpoints)

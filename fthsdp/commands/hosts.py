@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch import command as real
 from ftruntime.launch.job import Options
 from ftruntime.native import BuildError
@@ -68,6 +69,7 @@ def _extended(command: click.Command, rehearse: Callable[..., int], *options: cl
     def run(mock_gpu: str | None, **given: Any) -> Any:
         if mock_gpu:
             try:
+                require_torch("--mock-gpu")
                 return rehearse(mock_gpu, **given)
             except (ConfigError, BuildError, OSError) as error:
                 raise UserError(str(error)) from None

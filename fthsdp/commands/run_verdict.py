@@ -120,7 +120,8 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
             details += [load.headline(), *load.lines()]
         result = Result(_outcome(status, reports, [*problems, *checked.problems]), time.monotonic() - began_s)
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
-            write_planning(rehearsal, reports, passed=status == OK and not problems, step=step)
+            passed = status == OK and not (problems or checked.problems) and checked.result is not None
+            write_planning(rehearsal, reports, passed=passed, step=step)
             if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
                 settings = write_emulation(rehearsal, sizes)
                 details.append(f"to see what these faults cost in time: fthsdp emulate --config {settings}")

@@ -13,9 +13,11 @@ from typing import Final
 
 import click
 
+from ftruntime.compat.torch_version import is_torch_old, require_torch
+from ftruntime.launch.ranks.program import imports_fthsdp
 from ftruntime.protocol.errors import ConfigError
 
-from .submission import Launcher, launch_arguments, python_program
+from .submission import Launcher, launch_arguments, program_under_torchrun, python_program
 
 STEPS: Final = 100
 PATIENCE_S: Final = 300.0  # above the protocol's longest default timeout
@@ -42,6 +44,8 @@ class CrashTestJob:
     def __post_init__(self) -> None:
         if not self.command:
             raise ConfigError("no command is given: name the training command after --")
+        if self.mock_gpu:
+            require_torch("--mock-gpu")
         for command in filter(None, (self.command, self.reference)):
             self._check(command)
         words(self.resume)
@@ -65,6 +69,9 @@ class CrashTestJob:
             raise ConfigError(f"there is no script {program[0]}: name one in {self.folder}")
         if not (program or options or shutil.which(command[0]) or (self.folder / command[0]).is_file()):
             raise ConfigError(f"there is no program {command[0]}: name a script or a command after --")
+        if is_torch_old() and (program := program or program_under_torchrun(command)):
+            if imports_fthsdp(program if program[0] == "-m" else [str(self.folder / program[0])]):
+                require_torch("a script that imports fthsdp")
 
     def relocated(self, command: Sequence[str], work: Path) -> list[str]:
         """Return the command with paths into the user's folder changed to paths into ``work``."""

@@ -23,6 +23,7 @@ from typing import Final, NoReturn, TypeAlias
 import psutil
 
 from emulator.rehearsal.origin import ForkedOrigin, exit_status
+from ftruntime.compat.torch_version import is_torch_old
 from ftruntime.launch.hook import call_hook, free_names, private_names
 from ftruntime.launch.ranks.forks import PR_SET_CHILD_SUBREAPER
 from ftruntime.launch.ranks.parent_death import PR_SET_PDEATHSIG
@@ -42,7 +43,7 @@ PRELOADED: Final = (
     "torch.distributed.fsdp",
     "torch.distributed.run",
     "torch.utils.serialization",
-    "ftruntime.train.trainer",
+    *([] if is_torch_old() else ["ftruntime.train.trainer"]),
     "ftruntime.launch.command",
     "fthsdp.commands.tell",
     "fthsdp.commands.status",
@@ -74,7 +75,8 @@ def program_under_torchrun(command: Sequence[str]) -> tuple[str, ...]:
 def import_libraries(folder: str, program: tuple[str, ...]) -> None:
     """Preload in the fork server the probe, and the large libraries that ``program`` imports at its top."""
     private_names().load(PROBE)
-    private_names().load("fthsdp.crashtest.probe.trainer")
+    if not is_torch_old():
+        private_names().load("fthsdp.crashtest.probe.trainer")
     with contextlib.chdir(folder), noting_generators(), variables_read() as read:
         for statement in LibraryImports(program).statements:
             if library_of(statement) == "wandb":  # it makes a temporary folder, which must be the job's own

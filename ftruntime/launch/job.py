@@ -27,6 +27,7 @@ from ftruntime.checkpoints.deadline import JOIN_S, request, within
 from ftruntime.checkpoints.inventory import _restore_note, checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.unlisted import with_unlisted
+from ftruntime.compat.torch_version import require_torch
 from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.failure_record import _JOB_FINISHED
 from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
@@ -759,6 +760,8 @@ def _check(options: Options) -> None:
         )
     if not options.ranks_per_node:
         check_script(options.command, options.torchrun)
+        if options.replicas > 1:
+            require_torch(f"a job of {options.replicas} replicas")
     elif options.ranks % options.ranks_per_node:
         raise ConfigError(
             f"--ranks {options.ranks} must be a multiple of --ranks-per-node {options.ranks_per_node}"

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, NoReturn
 import click
 import msgspec
 
+from ftruntime.compat.torch_version import LATER_TORCHRUN_OPTIONS
 from ftruntime.observe import say
 from ftruntime.wire import Endpoint
 from ftruntime.wire.ends import family
@@ -120,6 +121,8 @@ def _parser() -> argparse.ArgumentParser:
         parser = get_args_parser()
     except ValueError as error:
         refuse(f"a PET_ variable of a flag must be 0 or 1: {error}")
+    known = {action.dest for action in parser._actions}
+    parser.set_defaults(**{name: one for name, one in LATER_TORCHRUN_OPTIONS.items() if name not in known})
     parser.error = refuse  # type: ignore[method-assign]
     return parser
 

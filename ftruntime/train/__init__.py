@@ -5,6 +5,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from ftruntime.compat.torch_version import require_torch
+
 if TYPE_CHECKING:
     from ftruntime.protocol.errors import ConfigError
 
@@ -66,4 +68,9 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     if name not in _LAZY:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name not in ("ConfigError", "JobSize", "final_refusals", "job_size"):  # these need no torch
+        from .membership.failure_report import final_refusals
+
+        with final_refusals():  # on an older torch, the import below would end in a traceback
+            require_torch(f"fthsdp's {name}")
     return getattr(import_module(_LAZY[name], __name__), name)

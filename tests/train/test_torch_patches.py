@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 
 from fthsdp import Trainer, replica_mesh
 from ftruntime.train import _torch_patches as patches
+from ftruntime.train.torch_internals import param_groups_of
 
 OWNERS = [torch, torch.autograd, dist, dist.ProcessGroup, nn.parallel.DistributedDataParallel]
 OWNERS += [
@@ -82,7 +83,7 @@ def test_two_jobs_whose_steps_take_turns_train_as_alone_and_leave_torch_as_it_wa
 def test_a_job_leaves_torch_and_fsdp_as_they_were(end, request):
     model = fully_shard(nn.Linear(2, 2), mesh=replica_mesh())
     request.addfinalizer(dist.destroy_process_group)
-    (group,) = model._get_fsdp_state()._fsdp_param_groups
+    (group,) = param_groups_of(model)
     model.set_gradient_divide_factor(4.0)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     before = attributes()

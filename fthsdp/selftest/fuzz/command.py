@@ -18,6 +18,8 @@ from emulator.results.summary import release
 from faultinject.fuzz import draw_case, formats
 from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError
 from fthsdp.pool import ENGINES, LOCAL, PoolError
+from ftruntime.compat.torch_version import require_torch
+from ftruntime.protocol.errors import ConfigError
 
 from .campaign import verdicts
 from .failure import ALIKE, FAILURES, FILES, REPORT, smaller, write_failure
@@ -95,12 +97,14 @@ def fuzz(
     _check(minutes, schedules, jobs, seed)
     seconds = None if schedules is not None and minutes is None else 60.0 * (minutes or MINUTES)
     try:
+        if simulator:
+            require_torch("--simulator")
         _prepare(out)
         run = run_campaign if simulator else _run
         return run(out, seed, jobs, engine, schedules, seconds, as_json, quiet)
     except OSError as error:
         raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None
-    except (PoolError, SimulatorError) as error:
+    except (ConfigError, PoolError, SimulatorError) as error:
         raise UserError(str(error)) from None
 
 

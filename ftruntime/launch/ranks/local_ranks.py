@@ -16,6 +16,7 @@ from typing import IO, Final
 import msgspec
 
 from ftruntime import heartbeat
+from ftruntime.compat.torch_version import is_torch_old, require_torch
 from ftruntime.failure_record import BROKEN_GPU, FailureRecord, take_failure
 from ftruntime.gpu_health import XidWatch
 from ftruntime.launch.hook import SITE
@@ -39,6 +40,7 @@ from .heartbeats import Heartbeats
 from .locality import bind, gpu_cores
 from .parent_death import bound
 from .processes import Process
+from .program import imports_fthsdp
 from .torchrun import LOCAL_RANK, RankLogs, Torchrun
 
 # By default gloo connects every rank with every other when a group is made, which takes hours for thousands
@@ -102,8 +104,8 @@ def starter_of(line: Torchrun | None) -> StartRank | None:
 
 
 def check_script(command: Sequence[str], line: Torchrun | None = None) -> None:
-    """Raise ConfigError unless ``command`` begins with a script that exists. A missing script would fail in
-    every life."""
+    """Raise ConfigError unless ``command`` begins with a script that exists, and that this torch can run.
+    Any other would fail in every life."""
     if not command:
         raise ConfigError("no script is given: name the training script after --")
     if line is not None and line.python == ():  # any program, which has been found on PATH
@@ -112,6 +114,9 @@ def check_script(command: Sequence[str], line: Torchrun | None = None) -> None:
         raise ConfigError(f"leave {command[0]} out: name only the training script after --")
     if not command[0].startswith("-") and not Path(command[0]).is_file():
         raise ConfigError(f"there is no script {command[0]}: name the training script after --")
+    has_this_torch = line is None or line.python in (None, (sys.executable,))
+    if has_this_torch and is_torch_old() and imports_fthsdp(command):
+        require_torch("a script that imports fthsdp")
 
 
 def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:

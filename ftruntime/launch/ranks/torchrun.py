@@ -125,19 +125,20 @@ class RankLogs:
         prefix = partial(string.Template(template).safe_substitute, role_name=role)
         prefixes = {local: prefix(rank=first + local, local_rank=local) for local in range(ranks) if template}
 
-        def tail(sources: dict[int, str], target: TextIO, words: Sequence[str]) -> None:
-            log = TailLog(
-                role, sources, target, prefixes, log_line_filter=lambda s: any(w in s for w in words)
-            )
-            self._tails.callback(log.start().stop)
+        def tail(sources: dict[int, str], target: TextIO, **more: Any) -> None:
+            self._tails.callback(TailLog(role, sources, target, prefixes, **more).start().stop)
 
-        for sources, console, copy, words in (
-            (files.tee_stdouts, sys.stdout, files.filtered_stdout, options.duplicate_stdout_filters),
-            (files.tee_stderrs, sys.stderr, files.filtered_stderr, options.duplicate_stderr_filters),
-        ):
-            tail(sources, console, [""])
-            if words:
-                tail(sources, self._tails.enter_context(Path(copy).open("w", 1)), words)  # noqa: SIM115
+        def duplicate(sources: dict[int, str], path: str, words: Sequence[str]) -> None:
+            copy = self._tails.enter_context(Path(path).open("w", 1))  # noqa: SIM115
+            tail(sources, copy, log_line_filter=lambda line: any(word in line for word in words))
+
+        tail(files.tee_stdouts, sys.stdout)
+        tail(files.tee_stderrs, sys.stderr)
+        # Only a torch that has these options has their files and filters.
+        if options.duplicate_stdout_filters:
+            duplicate(files.tee_stdouts, files.filtered_stdout, options.duplicate_stdout_filters)
+        if options.duplicate_stderr_filters:
+            duplicate(files.tee_stderrs, files.filtered_stderr, options.duplicate_stderr_filters)
 
     def close(self) -> None:
         """Print the rest. If a scheduler has named an error file, it gets the last life's first error."""

@@ -20,7 +20,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train._torch_patches import fsdp_sums_hooked
-from ftruntime.train.torch_internals import TrainingState
+from ftruntime.train.torch_internals import TrainingState, param_groups_of
 
 from ._own_memory import is_borrowed, move_to_own_memory
 from .tensor_memory import local
@@ -29,7 +29,7 @@ from .tensor_memory import local
 def fsdp_groups(model: nn.Module) -> list[FsdpGroup]:
     """Return each FSDP parameter group of ``model`` once, from the last module to the first."""
     modules: list[Any] = [module for module in model.modules() if isinstance(module, FSDPModule)]
-    groups = [group for module in modules for group in module._get_fsdp_state()._fsdp_param_groups]
+    groups = [group for module in modules for group in param_groups_of(module)]
     # A group of several modules is complete when the backward pass has reached the first of them.
     found = [FsdpGroup(group) for group in reversed(dict.fromkeys(groups))]
     _check_ties(model, found)
