@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import threading
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor, wait
@@ -45,6 +46,9 @@ class InFlight:
             count = self._open.index(future) + 1 if future in self._open else 0
             ended = [self._open.popleft() for _ in range(count)]
         for each in (*ended, future):
+            if (error := each.exception()) is not None:
+                # A copy, as torch raises. A cycle through the future would keep the callers' tensors alive.
+                raise copy.copy(error).with_traceback(error.__traceback__)
             each.result().clear()
 
     def finish(self) -> None:

@@ -130,6 +130,9 @@ class MockGroup(_Group):  # type: ignore[misc]
         self.exchange.close()
         self._machine.in_flight.discard(self._in_flight)
         self._in_flight = InFlight()
+        for stream in self._streams.values():  # NCCL's abort returns when its kernels have ended
+            if not self._machine.capturing(stream_key(stream)):
+                stream.synchronize()
 
     def shutdown(self) -> None:
         for sender in self._senders.values():
