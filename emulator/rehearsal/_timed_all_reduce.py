@@ -11,6 +11,7 @@ from typing import Any, Final
 from ftruntime.driver import Work
 from ftruntime.ftar.backends import nccl_overlaps
 from ftruntime.protocol.config import JobConfig
+from ftruntime.rank_memory import wire_bytes
 
 from ..gpu.machine import Machine
 from ..timing import work as timing
@@ -51,8 +52,7 @@ class TimedAllReduce:
 
     def _collective(self, bucket: int) -> timing.Work:
         ftar = self._config.ftar
-        is_halved = ftar.sums == "ftar" and ftar.wire_dtype == "bfloat16"
-        size = ftar.buckets[bucket] // (2 if is_halved else 1)
+        size = wire_bytes(ftar.buckets[bucket], ftar.wire_dtype)
         name = "all-reduce between replicas"
         work = timing.Work(name, "all_reduce", bytes=size, group=self._group, ranks=self._config.replicas)
         return work._replace(by_ftar=ftar.sums == "ftar")

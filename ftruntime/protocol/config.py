@@ -104,8 +104,8 @@ class Ftar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tier:         how far apart replicas are; this sets the congestion window of the links between them
     sums:         the all-reduce to use. ``ring`` runs in the protocol, over its driver's connections. Outside
                   it run ``ftar`` (kernels and one-sided writes), ``nccl`` (a collective library) and plug-ins
-    wire_dtype:   with ``bfloat16``, ``ftar`` rounds float32 gradients to that type before it sends them; with
-                  ``same``, it sends them unchanged
+    wire_dtype:   with ``bfloat16``, ``ftar`` and ``nccl`` round float32 gradients to that type before they
+                  send them; with ``same``, they send them unchanged
     """
 
     buckets: Annotated[tuple[int, ...], Setting(follows=True)] = (96 << 20,)
@@ -392,8 +392,8 @@ def _ftar_complaints(f: Ftar) -> Iterator[str]:
             yield f"ftar.buckets[{i}] is {size} bytes: it must be at least 1"
     if f.sums != "ring" and f.chunk_bytes % ALIGNMENT:
         yield f"ftar.chunk_bytes is {f.chunk_bytes}: ftar.sums {f.sums} needs a multiple of {ALIGNMENT}"
-    if f.wire_dtype != "same" and f.sums != "ftar":
-        yield f"ftar.wire_dtype is {f.wire_dtype}, which needs ftar.sums ftar, and it is {f.sums}"
+    if f.wire_dtype != "same" and f.sums not in ("ftar", "nccl"):
+        yield f"ftar.wire_dtype is {f.wire_dtype}, which needs ftar.sums ftar or nccl, and it is {f.sums}"
 
 
 # (shorter, factor, longer, why): shorter * factor must be less than longer.

@@ -10,6 +10,7 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
+import torch
 from msgspec.structs import replace
 
 from conformance.allreduce import AllReduceConformance, Ring
@@ -233,10 +234,11 @@ class Network:
         self.cards, self.calls = {}, []
         self.silence_s = 0
         self.accused = ()
+        self.ftar = Ftar()
         self.before_failure = lambda: None
 
     def join(self, me, dtype, timeout_s=60.0):
-        config = JobConfig(replicas=self.replicas, timeouts=Timeouts(chunk=timeout_s))
+        config = JobConfig(replicas=self.replicas, ftar=self.ftar, timeouts=Timeouts(chunk=timeout_s))
         factories = {path: partial(self._back_end, path, dtype, timeout_s) for path in self.paths}
         offer = Offer(factories, AllReduceOptions(dtype, "", "cpu", config), str(me), "", {}, str)
         return Verified(me, offer, self.cards.get, partial(self.cards.__setitem__, me))
@@ -290,6 +292,31 @@ def test_the_first_round_falls_back_once_and_a_new_life_follows(fault, said, cap
         ring.restart(0)
         ring.check([0, 1], (8,))
         assert network.calls == ["nccl"] * 6
+
+
+@pytest.mark.parametrize("wire_dtype", ["same", "bfloat16"])
+def test_a_fallback_sums_in_bfloat16_only_if_that_is_set_and_no_member_is_of_0_9(wire_dtype, capfd):
+    def join_as_of_0_9(me, dtype):
+        made = network.join(me, dtype)
+        made._update(can_round=False)  # which its card lacks
+        made._all_round = lambda: False
+        return made
+
+    def is_rounded(*numbers):
+        grads = {ring.ids[number]: [torch.full((20_000,), 1 + 2**-10)] for number in numbers}
+        (total,) = {value for found in ring.reduce(grads).values() for value in found[0].tolist()}
+        return {len(numbers): True, len(numbers) * (1 + 2**-10): False}[total]
+
+    network = Network(missing={("ftar", replica) for replica in range(3)})
+    network.ftar = Ftar(sums="ftar", wire_dtype=wire_dtype)
+    is_set = wire_dtype == "bfloat16"
+    with network.ring() as ring:
+        assert is_rounded(0, 1, 2) == is_set
+        ring.restart(2, join_as_of_0_9)
+        assert not is_rounded(0, 1, 2) and is_rounded(0, 1) == is_set and not is_rounded(2, 1)
+        assert capfd.readouterr().err.count("float32, not bfloat16, until replica 2") == 2 * is_set
+        ring.restart(2)
+        assert is_rounded(0, 1, 2) == is_set
 
 
 def test_a_path_that_the_user_chose_ends_the_job_with_its_error(monkeypatch):

@@ -13,6 +13,7 @@ import torch
 
 from conformance.allreduce import Ring
 from conformance.allreduce.ring import total
+from ftruntime.ftar.library import _bfloat16
 from ftruntime.ftar.library.collective import Collective, Gloo, Nccl
 from ftruntime.ftar.waiting import Failure
 from ftruntime.protocol.errors import ConfigError, ErrorClass, ErrorReport
@@ -59,6 +60,43 @@ def test_groups_are_rebuilt_also_when_the_member_with_the_store_is_gone(ring):
     ring.restart(0)
     for members in ((2, 1), (0, 2), (1, 0, 2)):
         sums(ring, *members)  # which checks the result
+
+
+@pytest.mark.parametrize("elements", [4, 64, 68, 128, 132, 1000])
+def test_a_bucket_is_rounded_and_widened_in_its_own_memory(monkeypatch, elements):
+    monkeypatch.setattr(_bfloat16, "FIRST_ELEMENTS", 64)
+    values = torch.randn(elements, generator=torch.Generator().manual_seed(0))
+    bucket = values.clone().view(torch.uint8)
+    _bfloat16.round_into(bucket, bucket)
+    assert torch.equal(_bfloat16.front_half(bucket).view(torch.bfloat16), values.bfloat16())
+    _bfloat16.widen(bucket)
+    assert torch.equal(bucket.view(torch.float32), values.bfloat16().float())
+
+
+def test_bfloat16_halves_the_bytes_of_large_buckets_within_the_error_of_the_manual(ring):
+    sent, chance, lengths = [], torch.Generator().manual_seed(0), (20_001, 16)
+    for one in ring.all.values():
+        one.sends_bfloat16 = True
+        one._sum = lambda tensor, given_up, start=one._sum: (
+            sent.append(tensor.nbytes) or start(tensor, given_up)
+        )
+    grads = {me: [torch.randn(length, generator=chance) for length in lengths] for me in ring.ids}
+    for own in grads.values():
+        own[0][0] = -0.0  # marks an unused parameter
+    requests = ring.requests(grads)
+    requests[ring.ids[2]] = requests[ring.ids[2]]._replace(grads=None)
+    first, *others = ring.finish(ring.start(requests)).values()
+    assert sorted(sent) == [64] * 3 + [2 * 20_004] * 3
+    assert all(
+        torch.equal(a.view(torch.int32), b.view(torch.int32))
+        for one in others
+        for a, b in zip(one, first, strict=True)
+    )
+    large, small = (torch.stack([grads[me][bucket] for me in ring.ids[:2]]) for bucket in (0, 1))
+    assert ((first[0] - large.sum(0)).abs() <= 2 * 2**-8 * large.abs().sum(0)).all() and first[0][0].signbit()
+    assert torch.equal(first[1], small.sum(0))
+    (alone,) = ring.reduce({ring.ids[0]: grads[ring.ids[0]]}).values()
+    assert torch.equal(alone[0], large[0])
 
 
 def test_an_unsupported_dtype_is_refused():

@@ -22,12 +22,14 @@ import torch
 import torch.distributed as dist
 
 from ftruntime.ftar.device.cuda_driver import await_driver, ignore_graph_captures
+from ftruntime.ftar.device.flags import EXACT_BYTES
 from ftruntime.ftar.device.stream import synchronize_stream, thread_setup
 from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, one_line, rest
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import Summing
 
+from ._bfloat16 import front_half, round_into, widen
 from ._blocking_calls import Abandoned, BlockingCalls
 from ._revoke import revoke
 from .rendezvous import GROUPS, Rendezvous
@@ -145,13 +147,15 @@ class Collective:
     """Sums gradients with the ranks of the same position in other replicas, using ``library``.
 
     host:      address at which other members find this one
+    device:    where the sums are; if it is given, each of them is looked up only once its bucket is ready
     patience:  seconds to wait for a member to arrive, and for a collective to end
     overlaps:  whether a bucket is summed while later ones are computed. Two NCCL communicators on one GPU can
                deadlock unless all ranks launch their kernels in the same order, and two threads cannot
                guarantee that order (!)
     step_s:    how much longer a member that sends zeros waits, since the others first compute their gradients
 
-    Only one thread may call it.
+    With ``sends_bfloat16``, it sums all but small float32 buckets in that type. All members of a round must
+    have set it alike. Only one thread may call it.
     """
 
     notices = False
@@ -163,6 +167,7 @@ class Collective:
         dtype: str = "float32",
         *,
         host: str,
+        device: str | None = None,
         patience: float = 30.0,
         overlaps: bool = True,
         step_s: float = 0.0,
@@ -172,6 +177,8 @@ class Collective:
         self.me = me
         self._library = library
         self._dtype = DTYPES[dtype]
+        self._device = None if device is None else torch.device(device)
+        self.sends_bfloat16 = False
         self._patience = patience
         self._overlaps = overlaps
         self._step_s = step_s
@@ -180,7 +187,7 @@ class Collective:
         self._group: Group = None
         self._timeout_s = patience  # the timeout of the group's collectives
         self._busy = False
-        self._lengths: set[int] = set()  # of the tensors that the group has summed
+        self._lengths: set[int] = set()  # in bytes, of the tensors that the group has summed
         self._targets: list[torch.Tensor] = []  # where the present round is summed
         self._made: Round = 0  # the round in which the group was made
         self._met: tuple[Round, tuple[MemberId, ...]] = (0, (me,))
@@ -201,11 +208,11 @@ class Collective:
         assert wanted.round > self._met[0], f"round {wanted.round} after round {self._met[0]}"
         alone = len(wanted.members) == 1
         whole = False
-        device = wanted.sums[0].device
+        device = self._device or wanted.sums[0].device
         try:
             if not alone:
                 timeout_s = self._patience + wanted.patience_s
-                self._join(wanted, timeout_s)
+                self._join(wanted, device, timeout_s)
                 timeout_s += self._step_s if wanted.grads is None else 0.0
                 if timeout_s != self._timeout_s:
                     self._library.set_timeout(self._group, timeout_s)
@@ -214,8 +221,10 @@ class Collective:
             if not alone:
                 self._wait_for_sums(wanted, works)
             for target, total in zip(self._targets, wanted.sums, strict=True):
-                if target is not total:
-                    total.copy_(target)
+                if target.data_ptr() != total.data_ptr():
+                    total[: len(target)].copy_(target)
+                if len(target) < len(total):
+                    widen(total)
             synchronize_stream(device)
             whole = True
             if not alone:
@@ -234,21 +243,29 @@ class Collective:
         works = []
         buckets = as_they_come(wanted)
         for bucket in buckets if self._overlaps else list(buckets):
-            total = wanted.sums[bucket]
-            # A collective that outlives its round must not write to the sums of a later one (!).
-            target = total if alone or self._library.aborts else torch.empty_like(total, device="cpu")
-            if wanted.grads is None:
-                target.view(self._dtype).fill_(-0.0)
-            else:
-                target.copy_(wanted.grads[bucket])
-            self._targets.append(target)
+            values = self._addend(wanted, bucket, alone)
+            self._targets.append(values.view(torch.uint8))
             if not alone:
-                works.append(self._sum(target.view(self._dtype), wanted.given_up))
+                works.append(self._sum(values, wanted.given_up))
             if self._library.aborts and self._overlaps:
                 _drop_finished(works)
         return works
 
-    def _join(self, wanted: Summing, timeout_s: float) -> None:
+    def _addend(self, wanted: Summing, bucket: int, alone: bool) -> torch.Tensor:
+        """Return this member's values of ``bucket``, in the type and the memory in which they are summed."""
+        total = wanted.sums[bucket]
+        may_round = self.sends_bfloat16 and self._dtype == torch.float32 and not alone
+        is_rounded = may_round and wanted.sizes[bucket] > EXACT_BYTES
+        sent, dtype = (front_half(total), torch.bfloat16) if is_rounded else (total, self._dtype)
+        # A collective that outlives its round must not write to the sums of a later one (!).
+        target = sent if alone or self._library.aborts else torch.empty_like(sent, device="cpu")
+        if wanted.grads is None:
+            return target.view(dtype).fill_(-0.0)
+        if is_rounded:
+            round_into(total, wanted.grads[bucket])
+        return target.copy_(sent if is_rounded else wanted.grads[bucket]).view(dtype)
+
+    def _join(self, wanted: Summing, device: torch.device, timeout_s: float) -> None:
         """Keep or create a group of exactly the members of ``wanted``."""
         round = wanted.round
         members = wanted.members
@@ -259,7 +276,7 @@ class Collective:
         if kept:
             return
         self._end_group()
-        self._group = self._connect(round, members, wanted.sums[0].device, wanted.given_up)
+        self._group = self._connect(round, members, device, wanted.given_up)
         self._made = round
         self._timeout_s = self._patience
         self.made += 1
@@ -296,8 +313,8 @@ class Collective:
         """
         self._busy = True
         group = self._group
-        may_connect = self._library.aborts and len(tensor) not in self._lengths
-        self._lengths.add(len(tensor))
+        may_connect = self._library.aborts and tensor.nbytes not in self._lengths
+        self._lengths.add(tensor.nbytes)
         set_up = thread_setup(tensor.device)
         has_returned = threading.Event()
 
