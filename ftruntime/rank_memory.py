@@ -26,6 +26,12 @@ def slot_bytes(slots: int, chunk_bytes: int) -> int:
     return SLOT_SETS * slots * chunk_bytes
 
 
+def step_bytes(gradient_bytes: int, activation_bytes: int, has_sums: bool) -> int:
+    """Return the peak of a step beside the state and the slots. With several replicas it ``has_sums``, the
+    reduced gradients, which take the place of the activations as the backward pass frees those."""
+    return gradient_bytes + max(activation_bytes, gradient_bytes if has_sums else 0)
+
+
 def most_chunk_bytes(gradient_bytes: int, slots: int) -> int:
     """Return the largest chunk size at which all slots take at most 1 / ``SLOT_SHARE`` of ``gradient_bytes``,
     but no less than ``LEAST_CHUNK_BYTES``."""

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from ftruntime.driver import Work
-from ftruntime.driver.compute_memory import ComputeMemory, OnHost
-from ftruntime.driver.device.gradient_blocks import GradientBlocks
+from ftruntime.driver.compute_memory import ComputeMemory, OnHost, SharesLoopMemory
+from ftruntime.driver.device.gradient_blocks import GradientBlocks, reserve_sums, sum_blocks_of
 from ftruntime.driver.worker import StateSample
 from ftruntime.protocol.config import Ftar
 from ftruntime.protocol.plan import Plan
@@ -151,16 +151,19 @@ class WitnessedGradients(WitnessedTrainee):
         """Return a copy of ``work`` with full-size buckets. A warm-up has no driver, and needs no copy.
 
         As in a real job, the GPU holds the gradients, and with several replicas their sums and the slots.
+        The sums are allocated bucket by bucket if those of ``work`` are.
         """
         place = self._trainee.place
         self._release()
-        self._sums = [] if self.in_place else list(map(self._take, self._ftar.buckets))
+        has_sum_blocks = sum_blocks_of(work.grads) is not None
+        self._sums = [] if self.in_place or has_sum_blocks else list(map(self._take, self._ftar.buckets))
         if self._slots is None and self._ftar.sums == "ftar" and not (place.on_cpu or self.in_place):
             self._slots = place.take(slot_bytes(self._ftar.slots, self._ftar.chunk_bytes))
         memory = copy.copy(place)
         if not place.on_cpu:
             vars(memory)["take"] = self._take
-        blocks = partial(GradientBlocks, memory, self._ftar.buckets, self._trainee._narrow_buckets)
+        sums_in = memory if has_sum_blocks and isinstance(memory, SharesLoopMemory) else None
+        blocks = partial(GradientBlocks, memory, self._ftar.buckets, self._trainee._narrow_buckets, sums_in)
         grads = blocks().gradients()
         if not work.is_ordered:
             work.grads = grads
@@ -185,6 +188,7 @@ class WitnessedGradients(WitnessedTrainee):
         return floats.view(torch.uint8)
 
     def _ready(self, work: Work, full: Work, bucket: int, event: Any) -> None:
+        event = reserve_sums(full.grads, bucket, event)
         work.corpus_digest = full.corpus_digest
         work.sample_digests = full.sample_digests
         work.fed = full.fed
@@ -213,7 +217,10 @@ class WitnessedGradients(WitnessedTrainee):
         return self._norm(self._on_host(sums)) * float(self._trainee.scale) ** 2
 
     def _for_update(self, sums: Sequence[Any]) -> Sequence[Any]:
-        own = self._full.grads if self.in_place and self._full is not None else []
+        grads = [] if self._full is None else self._full.grads
+        own = grads if self.in_place else []
+        if (blocks := sum_blocks_of(grads)) is not None:
+            own = list(map(blocks.exact, range(self._count)))
         full = (own or self._sums or list(map(self._take, self._ftar.buckets)))[: self._count]
         self._release()
         for group, block, small in zip(self._full_groups, full, self._on_host(sums), strict=True):

@@ -7,7 +7,8 @@ state are always in host memory, because donors and checkpoints read them there.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Protocol
+from contextlib import AbstractContextManager
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -62,6 +63,27 @@ class ComputeMemory(Protocol):
     def summing(self, make: Callable[[], AllReduce]) -> AllReduce:
         """Create the all-reduce back end by calling ``make``, on a separate device stream. The all-reduce
         thread calls this before anything else."""
+
+
+@runtime_checkable
+class SharesLoopMemory(Protocol):
+    """An optional interface of a device's ``ComputeMemory`` that can hand out what the training loop has
+    freed. The reduced gradients then take the place of the activations (``device/sum_blocks.py``)."""
+
+    def take(self, size: int) -> Any:
+        """See ``ComputeMemory``. The block is a tensor, and belongs to this thread's current stream."""
+
+    def mark(self) -> Any:
+        """See ``ComputeMemory``."""
+
+    def note_loop_stream(self) -> None:
+        """Note that the training loop runs on this thread's current stream."""
+
+    def on_loop_stream(self) -> AbstractContextManager[None]:
+        """Return a context in which that stream is this thread's current one."""
+
+    def after(self, *events: Any) -> Any:
+        """Queue this thread's next work behind ``events``, of which any may be None, and return a mark."""
 
 
 class DeviceQueue(Protocol):

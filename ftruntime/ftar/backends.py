@@ -123,6 +123,11 @@ def _check_variables() -> None:
     libfabric.is_chosen()
 
 
+def writes_directly(config: JobConfig) -> bool:
+    """Return whether FTAR offers buffers on a GPU into which a neighbour writes the reduced gradients."""
+    return config.ftar.sums == "ftar" and os.environ.get(DIRECT_VARIABLE) == "1"
+
+
 def reads_state() -> bool:
     """Return whether ranks that sum by ``ftar`` also fetch states over its transport.
 
@@ -352,6 +357,7 @@ def _collective(me: MemberId, options: AllReduceOptions, through_host: bool = Fa
         library,
         options.dtype,
         host=options.host,
+        device=options.device,
         patience=timeouts.chunk,
         overlaps=on_gloo or nccl_overlaps(options.config.ranks_per_replica),
         step_s=timeouts.close,

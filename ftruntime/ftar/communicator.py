@@ -24,7 +24,7 @@ from ftruntime.protocol.messages import Probe
 from ftruntime.seams import Failure, Summing
 
 from ._deadline import Deadline
-from .device.engine import Engine
+from .device.engine import Engine, check_sums
 from .device.kernel_launcher import KernelLauncher
 from .device.sum_buffers import SumBuffers
 from .exchange import Exchange, Patience, RoundSpec, is_cut
@@ -166,6 +166,8 @@ class Communicator:
         neighbour have all sums, and raises Failure otherwise."""
         members = wanted.members
         assert wanted.round > self._round, f"round {wanted.round} after round {self._round}"
+        for bucket in range(len(wanted.sizes)) if wanted.events is None else ():  # before any peer waits
+            check_sums(wanted.sums[bucket], wanted.sizes[bucket])
         buffer = self._buffers.buffer_of(wanted.sums, wanted.sizes)
         if buffer is not None and self.grants.is_exposed(buffer):
             raise ValueError("a failed round may still write to these sums: call sum_buffers for each round")

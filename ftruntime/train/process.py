@@ -21,7 +21,8 @@ from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver import Driver, Settings, Work
-from ftruntime.driver.device.gradient_blocks import GradientBlocks, takes_scales
+from ftruntime.driver.compute_memory import SharesLoopMemory
+from ftruntime.driver.device.gradient_blocks import GradientBlocks, memory_of_sums, reserve_sums, takes_scales
 from ftruntime.driver.process import FOR_GOOD
 from ftruntime.driver.worker import Purpose
 from ftruntime.failure_record import is_debugger_quit
@@ -43,6 +44,7 @@ from ftruntime.seams import Ranges
 from ftruntime.stores.query import Connect, Unreachable
 
 from .admission._repeated_step import StepRecorder, StepTest
+from .admission.coming_test import will_be_compared
 from .configure import fallbacks
 from .execution import Execution
 from .feeds import Share
@@ -57,7 +59,7 @@ from .membership.failure_report import BAD_INPUT, final_refusals
 from .membership.main_rank import is_last_to_leave, trained_last
 from .membership.save_clock import SaveClock
 from .membership.standalone import Standalone
-from .model.accelerator import room_for_sums
+from .model.accelerator import room_for_all_reduce
 from .runs._miscount import restart_to_count
 from .runs.script_settings import update_settings
 from .start_up import Entry, Script, StartUp
@@ -78,6 +80,7 @@ class RankProcess:
     drivers: list[Driver]
     _recorder: StepRecorder | None = None
     _is_testing = False
+    _warm_up_sums_in: SharesLoopMemory | None = None  # see ``GradientBlocks.sums``
 
     def __init__(self, me: Environment, script: Script) -> None:
         self._me = me
@@ -197,7 +200,8 @@ class RankProcess:
             if finished_job.ledger and exhausted(finished_job.ledger, self.config.stream_ends):
                 self._check_count(finished_job.ledger)
             finished_job.begin_loop(self.config, until)
-        yield from self._warming_up(until)
+        sums_in = None if self.trainee.in_place else memory_of_sums(self.trainee.place, self.config)
+        yield from self._warming_up(until, sums_in)
         self.trainee.content.optimizer.forget_unread()
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
             driver.start(until)
@@ -217,6 +221,8 @@ class RankProcess:
             if work.plan is not None and isinstance(self._feed, IndexedFeed) and self._feed.reuses_count:
                 self._check_count(work.plan.result().ledger)
             self._announce_update(work)
+            if sums_in is not None:
+                sums_in.note_loop_stream()
             yield work
 
     def _check_count(self, ledger: Ledger) -> None:
@@ -237,12 +243,18 @@ class RankProcess:
     def _ordered(self) -> Iterator[Work]:
         return self.drivers[0].worker.works()
 
-    def _warming_up(self, until: int) -> Iterator[Work]:
+    def _warming_up(self, until: int, sums_in: SharesLoopMemory | None) -> Iterator[Work]:
         """Yield the warm-up's work while as much memory is occupied as in a real step, and then free its
         gradients."""
         test = self.entry.self_test
         done = []
-        with nullcontext() if self.trainee.in_place else room_for_sums(self.trainee.place, self.config.ftar):
+        if sums_in is not None:
+            sums_in.note_loop_stream()
+            # The passes that test a replica run while it catches up, beside all buffers of a round.
+            self._warm_up_sums_in = None if will_be_compared(self.entry) else sums_in
+        ftars = [driver.config.ftar for driver in self.drivers]
+        room = room_for_all_reduce(self.trainee.place, ftars, with_sums=self._warm_up_sums_in is None)
+        with nullcontext() if self.trainee.in_place else room:
             for work in self._before_joining(until):
                 done.append(work)
                 yield from [work] if test is None else test.watching(work)
@@ -278,8 +290,9 @@ class RankProcess:
     def _warm_up_work(self, config: JobConfig, ranges: Ranges) -> Work:
         begins = beginning(config)
         trainee = self.trainee
-        grads = GradientBlocks(trainee.place, config.ftar.buckets, trainee._narrow_buckets).gradients()
-        return Work(begins.lineage, begins.step, ranges, 0, grads, lambda work, bucket, event: None)
+        sizes, narrow = config.ftar.buckets, trainee._narrow_buckets
+        grads = GradientBlocks(trainee.place, sizes, narrow, self._warm_up_sums_in).gradients()
+        return Work(begins.lineage, begins.step, ranges, 0, grads, _reserve_as_a_step_does)
 
     def pause(self, paused: bool, final: bool = False) -> None:
         for driver in self.drivers:
@@ -389,6 +402,10 @@ class RankProcess:
         for driver in self.drivers:
             driver.wait_for_readers()
         return True
+
+
+def _reserve_as_a_step_does(work: Work, bucket: int, event: object) -> None:
+    reserve_sums(work.grads, bucket, event)
 
 
 def _note_failure(replica: int, blame: Callable[[], object], error: BaseException) -> None:

@@ -94,7 +94,7 @@ def peak_without_fsdp(widths, rows, accumulation):
     return torch.cuda.max_memory_allocated() - before, sent[-1]
 
 
-def case_buckets_that_leave_during_backward_take_at_most_a_copy_of_the_gradients():
+def case_buckets_that_leave_during_backward_take_at_most_their_own_memory_and_that_of_their_sums():
     sum_as_several_replicas_do()
     rounds._has_all_reduce = lambda config: True
     bucket_groups.PLAIN_BYTES = 1 << 18
@@ -104,7 +104,7 @@ def case_buckets_that_leave_during_backward_take_at_most_a_copy_of_the_gradients
         with patch.object(Overlap, "suits", return_value=False):
             usual_bytes, _ = peak_without_fsdp(*shape)
         gradient_bytes = sum(4 * (inputs + 1) * outputs for inputs, outputs in pairwise(shape[0]))
-        assert sent and peak_bytes <= usual_bytes + gradient_bytes
+        assert sent and peak_bytes <= usual_bytes + 2 * gradient_bytes
 
 
 def case_one_replica_with_bfloat16_weights_takes_the_memory_of_the_plain_loop():

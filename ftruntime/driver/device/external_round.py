@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.driver.ring_bytes import whole_units
+from ftruntime.ftar.device.cuda_driver import await_driver
 from ftruntime.memory import Bytes
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.layout import layout
 from ftruntime.seams import Summing
 
-from .gradient_blocks import by_number, in_order, weighted
+from .gradient_blocks import BucketViews, by_number, in_order, weighted
+from .sum_blocks import SumBlocks
 
 
 class ExternalRound:
@@ -26,9 +28,10 @@ class ExternalRound:
     in_place: whether ``grads`` serve as the sums, without their ``scales`` (``Gradients.in_place``)
     narrow:   the buckets of ``grads`` that hold bfloat16
     order:    the buckets in the order of ``geometry`` and ``sums``; the other arguments go by number
+    blocks:   the memory of ``sums``, if the back end looks each bucket up only once it is ready
     held_in:  at a replica that catches up on a GPU, the host memory to which the result is moved
-    reader:   background work that may still read the result of an earlier round; on a GPU it returns the
-              event after which the device does not either
+    reader:   background work that may still read the result of an earlier round. On a GPU without
+              ``blocks``, it returns the event after which the device does not either
     """
 
     learned = False
@@ -45,6 +48,7 @@ class ExternalRound:
         in_place: bool = False,
         narrow: Container[int] = (),
         order: Sequence[int] = (),
+        blocks: SumBlocks | None = None,
     ) -> None:
         self._memory = memory
         self._sizes = geometry.buckets
@@ -56,21 +60,31 @@ class ExternalRound:
         self._narrow = narrow
         self._order = order or range(len(self._sizes))
         self.grads = grads
-        self.sums: list[Any] = []
+        self._blocks = blocks
+        self.sums: Sequence[Any] = [] if blocks is None else self._views(blocks.exact)
+
+    def _views(self, view: Callable[[int], Any]) -> Sequence[Any]:
+        return in_order(BucketViews(len(self._sizes), view), self._order)
 
     def allocate(self, wanted: Summing, offered: Sequence[Any] | None) -> Summing:
-        """Return the all-reduce request ``wanted`` with memory for its sums: the buffers that the back end
-        has ``offered``, or else new blocks."""
+        """Return the all-reduce request ``wanted`` with memory for its sums: ``blocks``, or the buffers that
+        the back end has ``offered``, or else new ones."""
         if self._in_place:
             return wanted._replace(sums=self.grads)
         memory = self._memory
         if self._reader is not None:
             wait([self._reader])
-            if not memory.on_cpu:
+            if not memory.on_cpu and self._blocks is None:
                 wanted = wanted._replace(begins=self._reader.result())
-        tensors = offered or [memory.tensor(memory.take(whole_units(size))) for size in self._sizes]
-        blocks = [tensor.numpy() if memory.on_cpu else tensor for tensor in tensors]
-        self.sums = [block[:size] for block, size in zip(blocks, self._sizes, strict=True)]
+        if self._blocks is None:
+            tensors = offered or [memory.tensor(memory.take(whole_units(size))) for size in self._sizes]
+            blocks = [tensor.numpy() if memory.on_cpu else tensor for tensor in tensors]
+            self.sums = [block[:size] for block, size in zip(blocks, self._sizes, strict=True)]
+        else:
+            tensors = self._views(self._blocks.padded)
+            if wanted.events is None:  # no pass reserves them
+                await_driver()
+                wanted = wanted._replace(begins=self._blocks.reserve_all())
         if wanted.grads is None:
             return wanted._replace(sums=tensors)
         grads = weighted(wanted.grads, self._scales, by_number(tensors, self._order), self._narrow)
@@ -80,7 +94,9 @@ class ExternalRound:
         """Move the all-reduce result to host memory, if this is a catcher on a GPU. Raises MemoryError."""
         if self._in_place:
             self.sums = self.sums or list(self.grads)  # no sooner, because looking a bucket up allocates it
-        elif self._held_in is not None:
+            return
+        self.sums, self._blocks = list(self.sums), None  # the norm and the update must get the same objects
+        if self._held_in is not None:
             summed = self._memory.mark()
             held = list(in_order(self._held_in.result(), self._order))
             for block, into in zip(self.sums, held, strict=True):

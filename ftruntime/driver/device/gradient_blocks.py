@@ -10,9 +10,11 @@ import threading
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
-from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.compute_memory import ComputeMemory, SharesLoopMemory
 from ftruntime.driver.ring_bytes import whole_units
 from ftruntime.protocol.config import JobConfig
+
+from .sum_blocks import SumBlocks
 
 
 class BucketViews(Sequence[Any]):
@@ -20,6 +22,7 @@ class BucketViews(Sequence[Any]):
 
     is_free: threading.Event | None = None  # of the gradients: set when nobody holds their blocks any more
     allocated: Container[int] = ()  # of the gradients: the buckets that have been looked up
+    sums: SumBlocks | None = None  # of the gradients: ``GradientBlocks.sums``
 
     def __init__(self, count: int, view: Callable[[int], Any]) -> None:
         self._buckets = range(count)
@@ -52,6 +55,29 @@ def takes_scales(memory: ComputeMemory, config: JobConfig) -> bool:
     being in separate memory.
     """
     return not memory.on_cpu and config.ftar.sums in ("ftar", "nccl")
+
+
+def memory_of_sums(memory: ComputeMemory, config: JobConfig) -> SharesLoopMemory | None:
+    """Return ``memory`` if an all-reduce between replicas can sum into ``SumBlocks`` in it.
+
+    It cannot if it needs all its buffers when a round begins. A plug-in may, and FTAR does if neighbours
+    write to them directly.
+    """
+    if not (takes_scales(memory, config) and isinstance(memory, SharesLoopMemory)):
+        return None
+    from ftruntime.ftar.backends import writes_directly  # needs torch
+
+    return None if writes_directly(config) else memory
+
+
+def reserve_sums(grads: Sequence[Any], bucket: int, event: Any) -> Any:
+    """Return ``event``, or the result of ``SumBlocks.reserve`` if ``grads`` come with such blocks."""
+    sums = sum_blocks_of(grads)
+    return event if sums is None else sums.reserve(bucket, event)
+
+
+def sum_blocks_of(grads: Sequence[Any]) -> SumBlocks | None:
+    return grads.sums if isinstance(grads, BucketViews) else None
 
 
 def weighted(
@@ -88,10 +114,19 @@ class GradientBlocks:
 
     The ``narrow`` buckets hold bfloat16 in place of float32, and so have half their size. That needs
     ``takes_scales``, because they become float32 as they are scaled.
+
+    sums:  the blocks in ``sums_in`` for the all-reduce of these gradients, which all its attempts use
     """
 
-    def __init__(self, memory: ComputeMemory, sizes: Sequence[int], narrow: Container[int] = ()) -> None:
+    def __init__(
+        self,
+        memory: ComputeMemory,
+        sizes: Sequence[int],
+        narrow: Container[int] = (),
+        sums_in: SharesLoopMemory | None = None,
+    ) -> None:
         self._memory = memory
+        self.sums = None if sums_in is None else SumBlocks(sums_in, sizes)
         self._sizes = [size // 2 if bucket in narrow else size for bucket, size in enumerate(sizes)]
         self._blocks: dict[int, Any] = {}
         self._lock = threading.Lock()
@@ -106,6 +141,7 @@ class GradientBlocks:
         views = BucketViews(len(self._sizes), self._exact)
         views.is_free = self._is_free
         views.allocated = self._blocks
+        views.sums = self.sums
         return list(views) if self._memory.on_cpu else views
 
     def tensors(self) -> Sequence[Any]:

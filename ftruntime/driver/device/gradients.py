@@ -10,6 +10,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
+from ftruntime.driver.compute_memory import SharesLoopMemory
 from ftruntime.driver.ring_bytes import as_lists
 from ftruntime.driver.worker import Order, Work
 from ftruntime.ftar.device.cuda_driver import await_driver
@@ -23,9 +24,10 @@ from ftruntime.wire import Loop
 
 from .accumulation import Accumulation
 from .duplication import Duplication
-from .gradient_blocks import BucketViews, GradientBlocks, weighted
+from .gradient_blocks import BucketViews, GradientBlocks, reserve_sums, weighted
 from .rank_state import RankState
 from .recomputation import Recomputation
+from .sum_blocks import SumBlocks
 from .threads import DeviceThreads
 
 RELEASE_S: Final = 10.0  # for a withdrawn round to end; a store that is down can delay that
@@ -55,6 +57,7 @@ class Gradients:
     scaled:        whether the training loop may leave buckets unscaled (``Work.scales``). The all-reduce must
                    then look a bucket up only once it is ready, and be able to sum it in place
     audit:         whether the journal reads the gradients of each work
+    sums_in:       the memory of the reduced gradients if they are ``SumBlocks``, and not ``in_place``
 
     ``in_place`` is set by a trainee of that attribute, in a job of one replica. The gradients then serve as
     their own sums. All buckets have the same scale, which the trainee applies itself.
@@ -70,6 +73,7 @@ class Gradients:
         check_finite: bool,
         scaled: bool,
         audit: bool,
+        sums_in: SharesLoopMemory | None = None,
     ) -> None:
         self._loop = loop
         self._state = state
@@ -80,6 +84,7 @@ class Gradients:
         self._audit = audit
         self.in_place: bool = getattr(state.trainee, "in_place", False)
         self.narrow: frozenset[int] = getattr(state.trainee, "_narrow_buckets", frozenset())
+        self._sums_in = None if self.in_place else sums_in
         self.bucket_bytes = bucket_bytes
         self.work: Work | None = None
         self.launched: Ranges = ()  # all samples in the gradients, also those of earlier parts
@@ -89,6 +94,8 @@ class Gradients:
         self.reported = 0  # the number of leading buckets in that order that are ready
         self.news = threading.Event()  # see ``Summing.news``
         self._accumulation: Accumulation | None = None
+        self._finished: set[int] | None = None  # the buckets of the last launch, also if it is forgotten
+        self._is_given_up = False  # whether ``work`` is forgotten when it is computed
         self._events: dict[int, Any] = {}  # the device's event for each bucket that is ready
         self._wait_times_s: list[float] = []  # when each wait of ``work`` began and ended
         state.before_each_change(self._forget_work)
@@ -104,6 +111,8 @@ class Gradients:
         """
         work = self.work
         lineage = self._state.lineage
+        if self._is_given_up:
+            reuse, kept, self._is_given_up = False, 0, False
         earlier_order, self.order = self.order, order_of(plan, len(self.bucket_bytes))
         if reuse and work is not None and (work.base, self.launched) == (lineage, task.ranges):
             work.round = plan.round
@@ -118,13 +127,13 @@ class Gradients:
             self._forget_work()
         self.launched = task.ranges
         ranges = task.ranges[kept:]
-        buckets: set[int] = set()
+        buckets = self._finished = set[int]()
         finished = partial(self._bucket_finished, callbacks, buckets)
         dtype = self._state.trainee.dtype
         self._accumulation = Accumulation(self._memory, dtype, finished, self._accumulation, self.narrow)
         if kept and not self._memory.on_cpu:
             self._state.worker.put(Order(self._accumulation.move_earlier_to_host, lambda: None))
-        self.blocks = GradientBlocks(self._memory, self.bucket_bytes, self.narrow)
+        self.blocks = self._new_blocks()
         report = self._accumulation.__call__
         if (differs := callbacks.differs) is not None:
             passes = Duplication(
@@ -153,6 +162,19 @@ class Gradients:
         self.reported = 0
         self._state.worker.put(self.work)
         return False
+
+    def _new_blocks(self) -> GradientBlocks:
+        return GradientBlocks(self._memory, self.bucket_bytes, self.narrow, self._sums_in)
+
+    def sums_for_zeros(self) -> SumBlocks | None:
+        """Return the ``SumBlocks``, if any, for a round to which this rank adds only zeros. Gradients that it
+        still keeps lend theirs, because a second set may not fit."""
+        return (self.blocks or self._new_blocks()).sums if self._sums_in else None
+
+    @property
+    def is_in_pass(self) -> bool:
+        """Whether the training thread has yet to finish the last launch, even if nobody needs it."""
+        return self._finished is not None and len(self._finished) < len(self.bucket_bytes)
 
     def _note_time(self, times_s: list[float]) -> None:
         """Append the time at which the device has done what the training thread has queued."""
@@ -188,11 +210,11 @@ class Gradients:
         accumulation.forget()
         work._ready_after.clear()
         work._drop_views()
-        is_free = work.grads.is_free if frees and isinstance(work.grads, BucketViews) else None
+        are_free = _free_events(work.grads) if frees else []
         # The ring sends from the buckets, with checksums. A GPU sends copies, and has no room for new ones.
         blocks = None
         if self._memory.on_cpu or frees:
-            blocks = GradientBlocks(self._memory, self.bucket_bytes, self.narrow)
+            blocks = self._new_blocks()
             work.grads = blocks.gradients()
 
         def begin_again() -> None:
@@ -211,8 +233,9 @@ class Gradients:
             self._threads.gradient_check(after_reports)
         else:
             after_reports()
-        if is_free is not None:
-            is_free.wait(RELEASE_S)
+        until_s = time.monotonic() + RELEASE_S
+        for is_free in are_free:
+            is_free.wait(until_s - time.monotonic())
 
     def recompute(self, plan: Plan, ranges: Ranges, done: Callable[[bytes], object]) -> None:
         """Queue an extra gradient computation for the samples ``ranges``, and pass ``done`` its checksums."""
@@ -224,6 +247,12 @@ class Gradients:
     def prove(self, trial: Try, done: Callable[[Result], object]) -> None:
         """Compute the gradients of ``trial`` outside any round, to test whether this replica computes as the
         others do. ``done`` gets a fingerprint to compare with theirs, and the gradients are discarded."""
+        # The warm-up has shown no room for kept gradients beside a pass. All ranks give them up at this
+        # point of their orders, so that all compute them again for a retry.
+        if self._sums_in is not None and self.work is not None:
+            self._is_given_up = True
+            if self.computed:
+                self._forget_work()
         work = self._discarded(None, trial.ranges, lambda work, bucket, event: None)
         work.attest = partial(self._attest, done)
         work.attests_state = trial.with_state
@@ -254,6 +283,7 @@ class Gradients:
     ) -> None:
         """Pass a bucket from the training thread to the control thread. Its gradient is complete after the
         device's ``event``."""
+        event = reserve_sums(work.grads, bucket, event)
 
         def report_time(timed: Callable[[Work, float], object]) -> None:
             _wait_for(event)
@@ -296,6 +326,8 @@ class Gradients:
             # An external all-reduce sends a bucket as soon as it is listed here, so the journal comes first.
             work.events += events
             self.news.set()
+            if self._is_given_up and self.computed:
+                self._forget_work()
 
     def _events_from(self, place: int) -> list[Any]:
         """Return the events of the buckets from ``place`` in the order, up to the first that is not ready."""
@@ -340,6 +372,13 @@ class Gradients:
         self.blocks = None
         self.earlier_parts = []
         self._accumulation = None
+
+
+def _free_events(grads: Sequence[Any]) -> list[threading.Event]:
+    """Return the events that say when the memory of ``grads`` and of their sums is free."""
+    if not isinstance(grads, BucketViews):
+        return []
+    return list(filter(None, [grads.is_free, grads.sums.is_free if grads.sums else None]))
 
 
 def _wait_for(event: Any) -> None:

@@ -10,7 +10,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.plan import beginning
 from ftruntime.wire import Loop
 
-from .gradient_blocks import takes_scales
+from .gradient_blocks import memory_of_sums, takes_scales
 from .gradients import Gradients
 from .rank_state import RankState
 from .round_sums import RoundSums
@@ -48,6 +48,7 @@ class RankDevice:
             check_finite=config.not_finite == "exclude",
             scaled=takes_scales(memory, config),
             audit=audit,
+            sums_in=memory_of_sums(memory, config),
         )
         self.sums = RoundSums(loop, self.state, self.gradients, self._threads)
         self.snapshots = Snapshots(loop, self.state, self._threads, config.catch_up.ranges)

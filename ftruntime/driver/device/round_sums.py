@@ -13,7 +13,7 @@ from itertools import starmap
 from typing import Any, Final
 
 from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
-from ftruntime.driver.worker import ComputesNorm, Work
+from ftruntime.driver.worker import ComputesNorm, Order, Work
 from ftruntime.ftar.device.cuda_driver import await_driver
 from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol._bucket_order import order_of
@@ -27,6 +27,7 @@ from .external_round import ExternalRound
 from .gradient_blocks import by_number, in_order
 from .gradients import Gradients
 from .rank_state import RankState
+from .sum_blocks import SumBlocks
 from .threads import DeviceThreads
 
 SMALL_BYTES: Final = 64 << 10  # the norm of such sums takes less time than handing them to another thread
@@ -89,16 +90,23 @@ class RoundSums:
         wanted = Summing(plan.round, plan.ring(), geometry.buckets, None, ())
         own: Sequence[Any] = ()
         scales = None
-        if not zeros:
+        if zeros:
+            blocks = gradients.sums_for_zeros()
+            if blocks is not None and gradients.is_in_pass:
+                wanted = wanted._replace(events=self._reserve_after_pass(blocks), news=gradients.news)
+        else:
             assert gradients.work is not None and gradients.blocks is not None, "what is summed was launched"
             grads = gradients.blocks.tensors()
             wanted = wanted._replace(grads=grads, events=gradients.work.events, news=gradients.news)
             own = gradients.blocks.gradients()
             scales = gradients.work.scales
+            blocks = gradients.blocks.sums
         held_in = self._threads.tap(self._host_blocks) if zeros and not memory.on_cpu else None
-        # The device runs behind the host, so an update may still read the memory that the sums will get. The
-        # event is recorded on another thread, because a CUDA call may block, and this one sends heartbeats.
-        reader = self._measuring if memory.on_cpu or gradients.in_place else self._threads.norm(self._mark)
+        reader = self._measuring
+        if not (memory.on_cpu or gradients.in_place or blocks):
+            # An update may still read the memory that the all-reduce's stream will give these sums. Another
+            # thread records the event, because a CUDA call may block, and this one sends heartbeats.
+            reader = self._threads.norm(self._mark)
         opened = ExternalRound(
             memory,
             geometry,
@@ -109,9 +117,22 @@ class RoundSums:
             in_place=gradients.in_place,
             narrow=gradients.narrow,
             order=self._orders.get(plan.round, ()),
+            blocks=blocks,
         )
         self.rounds[plan.round] = opened
         return wanted, opened
+
+    def _reserve_after_pass(self, blocks: SumBlocks) -> list[Any]:
+        """Return the ``Summing.events`` of a round of zeros whose ``blocks`` would not fit beside the running
+        pass. That is the rest of a step in which the script has paused, or whose round has failed."""
+        events: list[Any] = []
+        unreserved = [blocks]  # emptied, since the training thread refers to its last order
+
+        def reserve() -> None:
+            events.extend([unreserved.pop().reserve_all()] * len(self._gradients.bucket_bytes))
+
+        self._state.worker.put(Order(reserve, self._gradients.news.set))
+        return events
 
     def _host_blocks(self) -> list[Bytes]:
         """Return host memory for a round's sums. Its pages are faulted in now, while the others compute,

@@ -141,18 +141,15 @@ class Engine:
     ) -> None:
         """Begin a round as ring member ``index``.
 
-        ``grads`` and ``sums`` have one byte tensor for each bucket, padded to 16 bytes. An entry of ``grads``
-        is looked up only when its bucket is ready. If ``grads`` is None, this rank contributes zeros without
+        ``grads`` and ``sums`` have one byte tensor for each bucket, padded to 16 bytes. Their entries are
+        looked up only when the bucket is ready. If ``grads`` is None, this rank contributes zeros without
         reading any memory.
         """
         assert not self._open, "the round before has not ended"
         assert (geometry.slots, geometry.chunk_bytes) == (self.slots, self.chunk_bytes), "another geometry"
         self._contributing = grads is not None
         self._grads: Sequence[torch.Tensor] = sums if grads is None else grads
-        self._sums = list(sums)
-        for tensor, size in zip(sums, geometry.buckets, strict=True):
-            if len(tensor) < padded(size) or tensor.data_ptr() % UNIT:
-                raise ValueError(f"the sums of a bucket of {size} bytes must be aligned and padded to {UNIT}")
+        self._sums = sums
         self._geometry = geometry
         self._layout = layout(geometry, index)
         self._epoch += 1
@@ -182,6 +179,7 @@ class Engine:
         own = self._grads[bucket]
         kept = self._sums[bucket]
         size = self._geometry.buckets[bucket]
+        check_sums(kept, size)
         assert len(own) >= size, f"the gradient of bucket {bucket} has {len(own)} of {size} bytes"
         readable = own.untyped_storage().nbytes() - own.storage_offset()
         if readable >= padded(size) and own.data_ptr() % UNIT == 0:
@@ -346,6 +344,12 @@ class Engine:
         self._stream.close()
         if self._checker is not None:
             self._checker.close()
+
+
+def check_sums(sums: torch.Tensor, size: int) -> None:
+    """Raise ValueError unless the kernel can write a bucket of ``size`` bytes to ``sums``."""
+    if len(sums) < padded(size) or sums.data_ptr() % UNIT:
+        raise ValueError(f"the sums of a bucket of {size} bytes must be aligned and padded to {UNIT}")
 
 
 def operations(geometry: Geometry) -> list[int]:

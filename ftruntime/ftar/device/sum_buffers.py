@@ -66,6 +66,8 @@ class SumBuffers:
     def buffer_of(self, sums: Sequence[torch.Tensor], sizes: Sequence[int]) -> torch.Tensor | None:
         """Return the pool's buffer if ``sums`` are views of one, laid out as by ``take(sizes)``; else
         None."""
+        if not self._buffers:  # and ``sums`` may not be allocated yet
+            return None
         placed = zip(sums, offsets(sizes), sizes, strict=False)
         bases = {tensor.data_ptr() - start for tensor, start, size in placed if size}
         return next((buffer for buffer, _ in self._buffers if bases == {buffer.data_ptr()}), None)

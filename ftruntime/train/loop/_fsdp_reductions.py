@@ -12,6 +12,7 @@ from collections import Counter
 import torch
 from torch import Tensor
 
+from ftruntime.driver.device.gradient_blocks import reserve_sums
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.fsdp import FsdpGroup
 from ftruntime.train.state.named_losses import Loss
@@ -64,6 +65,8 @@ class FsdpReductions:
             self.counts[bucket] += 1
             if self.counts[bucket] == self._expected[bucket]:
                 buckets.send(bucket)
+            elif not buckets.work.is_ordered:  # the warm-up must reach the peak of a step that sends now
+                reserve_sums(buckets.work.grads, bucket, None)
         if self._checks.reads_all and is_viewed and bucket not in buckets.sent:
             self._norms[bucket] = self._norm(bucket)
 

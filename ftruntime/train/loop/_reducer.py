@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from ftruntime.driver.device.gradient_blocks import sum_blocks_of
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.state.named_losses import Loss
 
@@ -55,11 +56,14 @@ class Reducer:
                 piece.param.grad = None
 
     def early_bytes(self, bucket: int) -> int:
-        """Return the memory that ``start_early`` takes: that of the bucket's gradients, as under DDP, and
-        that of a wider copy if other replicas need one."""
-        block_bytes = len(self.buckets.work.grads[bucket])
+        """Return the memory that ``start_early`` takes: that of the bucket's gradients, as under DDP, that
+        of a wider copy if other replicas need one, and that of the result of the all-reduce with them."""
+        grads = self.buckets.work.grads
+        block_bytes = len(grads[bucket])
         own_bytes = sum(part.elements * part.dtype.itemsize for part in self._parts[bucket] if part.dtype)
-        return own_bytes if self._job.has_one_scale or own_bytes == block_bytes else own_bytes + block_bytes
+        wider_bytes = 0 if self._job.has_one_scale or own_bytes == block_bytes else block_bytes
+        sums = sum_blocks_of(grads)
+        return own_bytes + wider_bytes + (sums.sizes[bucket] if sums else 0)
 
     def add_named(self, loss: Loss) -> None:
         """Add the gradients of the parameters that ``loss`` trains to its buckets, and clear all others."""

@@ -95,14 +95,15 @@ def place_of(device: torch.device) -> ComputeMemory:
 
 
 @contextmanager
-def room_for_sums(place: ComputeMemory, ftar: Ftar) -> Iterator[None]:
-    """Reserve the GPU memory that the all-reduce needs while the ``with`` block runs. A warm-up then runs out
-    of memory if a real step would."""
+def room_for_all_reduce(place: ComputeMemory, ftars: Sequence[Ftar], with_sums: bool) -> Iterator[None]:
+    """Reserve the GPU memory of the slots of ``ftars``, and maybe of their reduced gradients, while the
+    ``with`` block runs. A warm-up then runs out of memory if a real step would."""
     if place.on_cpu:
         yield
         return
-    slots = slot_bytes(ftar.slots, ftar.chunk_bytes) if ftar.sums == "ftar" else 0
-    taken = [place.take(size) for size in (*ftar.buckets, slots)]
+    sums = [size for ftar in ftars for size in ftar.buckets if with_sums]
+    slots = [slot_bytes(ftar.slots, ftar.chunk_bytes) for ftar in ftars if ftar.sums == "ftar"]
+    taken = [place.take(size) for size in (*sums, *slots)]
     yield
     taken.clear()
     torch.accelerator.empty_cache()  # the all-reduce allocates on another stream, which has another cache
@@ -118,6 +119,7 @@ class OnDevice:
         self._device = device
         self.pool = Pool(pinned)
         self._of_thread = threading.local()
+        self.note_loop_stream()
         has_peers = device.type == "cuda" and dist.is_initialized() and dist.get_world_size() > 1
         self.queue = CudaQueue(device) if has_peers and active_context() else None
 
@@ -150,6 +152,26 @@ class OnDevice:
     def mark(self) -> torch.Event:
         self._use_device()
         return torch.accelerator.current_stream(self._device).record_event()
+
+    def note_loop_stream(self) -> None:
+        self._loop_stream = torch.accelerator.current_stream(self._device)
+
+    @contextmanager
+    def on_loop_stream(self) -> Iterator[None]:
+        self._use_device()
+        own = torch.accelerator.current_stream(self._device)
+        torch.accelerator.set_stream(self._loop_stream)  # threads cannot enter the same stream object
+        try:
+            yield
+        finally:
+            torch.accelerator.set_stream(own)
+
+    def after(self, *events: torch.Event | None) -> torch.Event:
+        own = torch.accelerator.current_stream(self._device)
+        for event in events:
+            if event is not None:
+                own.wait_event(event)
+        return own.record_event()
 
     def norm(self, blocks: Sequence[Any], dtype: str) -> float:
         """Return the squared norm of ``blocks``. The host waits for the device only once."""
