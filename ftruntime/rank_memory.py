@@ -12,8 +12,6 @@ from ftruntime.protocol.shard import MAX_FROZEN
 
 GRADIENT_VALUE_BYTES: Final = 4  # Gradients are summed in float32, whatever the model's type.
 WIRE_VALUE_BYTES: Final = {"same": GRADIENT_VALUE_BYTES, "bfloat16": 2}  # by ``Ftar.wire_dtype``
-# With several replicas a GPU holds gradients and their sums, also with accumulation and in a recovery.
-GRADIENT_COPIES: Final = 2
 SLOT_SETS: Final = 3  # one to send from, one to receive into, and a spare one for a retry
 SLOT_SHARE: Final = 16  # All slots together take at most this fraction of the gradients' size.
 WAITING_SAVES: Final = 2  # copies of the state that may wait for a slow disk

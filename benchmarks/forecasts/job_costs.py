@@ -115,9 +115,9 @@ def failures_cell(example: Example, is_counted: Callable[[str], bool]) -> str:
 
 
 def percent(share: float) -> str:
-    return (
-        "<0.001%" if share < 1e-5 else f"{100 * share:.{1 if share >= 0.01 else 2 if share >= 1e-4 else 3}f}%"
-    )
+    if share < 1e-5:
+        return "<0.001%"
+    return f"{share:.{1 if share >= 0.00995 else 2 if share >= 0.000095 else 3}%}"
 
 
 def shares(example: Example) -> dict[str, str]:

@@ -17,7 +17,7 @@ from emulator.rehearsal.planning import FILE, Planning, read_planning
 from emulator.rehearsal.progress import PROGRESS
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.rank_memory import GRADIENT_COPIES, GRADIENT_VALUE_BYTES
+from ftruntime.rank_memory import GRADIENT_VALUE_BYTES
 
 from .job import GIB, Source
 from .real_run import UNREADABLE, measure_run
@@ -138,13 +138,12 @@ def _model_size(folder: Folder, gradient_bytes: int) -> Figures:
 
 def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
     """Return job-file values from a mock-GPU run. Activation memory is taken to be the peak memory minus the
-    state and the gradients."""
+    state and the gradients. That is too much if the reduced gradients have set the peak."""
     measured = _source(folder)
     rehearsed_ranks = folder.config.ranks_per_replica
     other_size = "" if ranks == rehearsed_ranks else f", with replicas of {rehearsed_ranks:,} GPUs"
     predicted = Source("predicted", f"mock GPUs in {folder.path}{other_size}")
-    copies_bytes = (GRADIENT_COPIES if folder.config.replicas > 1 else 1) * planning.gradient_bytes
-    activations = max(0, planning.peak_bytes - planning.state_bytes - copies_bytes)
+    activations = max(0, planning.peak_bytes - planning.state_bytes - planning.gradient_bytes)
     state_bytes = planning.state_bytes / planning.gradient_bytes * GRADIENT_VALUE_BYTES
     figures = _model_size(folder, planning.gradient_bytes) | {
         "model.state_bytes": Figure(state_bytes, measured),

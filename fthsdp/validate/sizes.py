@@ -16,12 +16,12 @@ from ftruntime.protocol.config import CatchUp, Ftar
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.proximity import ring_order
 from ftruntime.rank_memory import (
-    GRADIENT_COPIES,
     GRADIENT_VALUE_BYTES,
     default_held_bytes,
     most_chunk_bytes,
     most_state_copies,
     slot_bytes,
+    step_bytes,
     wire_bytes,
 )
 
@@ -55,20 +55,30 @@ def state_bytes_per_parameter(job: PlannedJob) -> float:
 def sizes(job: PlannedJob) -> Sizes:
     """Return one GPU's memory needs, with the model sharded evenly over the GPUs of its replica."""
     parameters = job.model.parameters / job.ranks_per_replica
+    gradients = math.ceil(parameters * VALUE_BYTES[job.model.precision])
     return Sizes(
         state=math.ceil(parameters * state_bytes_per_parameter(job)),
-        gradients=math.ceil(parameters * VALUE_BYTES[job.model.precision]),
+        gradients=gradients,
         activations=int(job.model.activations_gib * GIB),
-        slots=slot_bytes(job.runtime.slots, job.runtime.chunk_mib << 20),
+        slots=slot_bytes(job.runtime.slots, chunk_bytes(job, gradients)),
     )
+
+
+def chunk_bytes(job: PlannedJob, gradient_bytes: int) -> int:
+    """Return the size of a chunk. Unless it is given, a Trainer takes smaller ones for small gradients."""
+    largest = job.runtime.chunk_mib << 20
+    if "runtime.chunk_mib" in job.sources:
+        return largest
+    return min(largest, most_chunk_bytes(gradient_bytes, job.runtime.slots))
 
 
 def gpu_bytes(job: PlannedJob) -> int:
     """Return the peak memory of a GPU."""
     s = sizes(job)
-    if job.layout.replicas == 1 and not job.shrinks:  # its gradients are their own sums
-        return s.state + s.activations + s.gradients
-    return s.state + s.slots + s.activations + GRADIENT_COPIES * s.gradients
+    if job.shrinks:  # a shrunk replica joins with its reduced gradients beside its activations
+        return s.state + s.slots + s.activations + 2 * s.gradients
+    has_sums = job.layout.replicas > 1  # or else its gradients are their own sums
+    return s.state + (s.slots if has_sums else 0) + step_bytes(s.gradients, s.activations, has_sums)
 
 
 def host_bytes(job: PlannedJob) -> int:
@@ -162,7 +172,7 @@ def ftar_seconds(job: PlannedJob) -> float:
     # A link's time for a byte of float32 gradient, however few bytes travel for it.
     byte_s = max(nic_s, uplink_seconds(job)) / (2 * (replicas - 1) / replicas * gradients)
     latency_s = network.latency_s * network.latency_factors[tier]
-    ftar = Ftar(chunk_bytes=min(job.runtime.chunk_mib << 20, most_chunk_bytes(gradients, slots)), slots=slots)
+    ftar = Ftar(chunk_bytes=chunk_bytes(job, gradients), slots=slots)
     return buckets * bucket_seconds(gradients / buckets, replicas, byte_s, latency_s, ftar)
 
 

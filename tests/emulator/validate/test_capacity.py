@@ -101,7 +101,7 @@ def test_a_host_holds_two_saves_and_a_snapshot_for_up_to_four_other_replicas(rep
 
 
 def test_the_nearest_number_of_replicas_is_the_largest_that_fits():
-    job = _but(layout__replicas=128, model__activations_gib=50)
+    job = _but(layout__replicas=128, model__activations_gib=55)
     assert check_replicas(job) == 32
     assert not gpu_memory(changed(job, "layout.replicas", 64)).ok
 
@@ -114,9 +114,23 @@ def test_too_little_memory_for_any_layout_is_reported():
     assert "use more GPUs" in gpu_memory(_but(model__activations_gib=90)).mend
 
 
+@pytest.mark.parametrize(
+    ("activations_gib", "on_gpu_loss", "reduced_gib"),
+    [(30, "restart", 0), (1, "restart", 0), (0.25, "restart", 0.75), (30, "shrink", 1)],
+)
+def test_reduced_gradients_take_the_place_of_the_activations(activations_gib, on_gpu_loss, reduced_gib):
+    job = _but(model__parameters=2048 * 2**28, model__activations_gib=activations_gib)
+    alone = changed(changed(job, "cluster.gpus", 2048), "layout.replicas", 1)
+    more_gib = gpu_memory(changed(job, "runtime.on_gpu_loss", on_gpu_loss)).used - gpu_memory(alone).used
+    assert more_gib == pytest.approx(reduced_gib + 1 / 16, rel=1e-4)
+
+
 def test_mixed_precision_takes_float32_gradients_in_memory_and_on_the_network():
     job = _but(model__parameters=2048 * 2**28, model__activations_gib=0, runtime__microbatches=1)
-    assert gpu_memory(job).used == 20 / 4 + 3 / 16
+    assert gpu_memory(job).used == pytest.approx(20 / 4 + 1 / 16, rel=1e-6)
+    assert gpu_memory(
+        read_job(JOBS / "llama-405b-16k.yaml", settings=["runtime.chunk_mib=8"])
+    ).used == pytest.approx(gpu_memory(LLAMA).used + 3 / 16 - sizes(LLAMA).gradients / 16 / 2**30)
     halved = changed(job, "runtime.wire_dtype", "bfloat16")
     assert link_bytes(halved) == link_bytes(job) / 2
     assert ftar_seconds(halved) == pytest.approx(ftar_seconds(changed(job, "cluster.nic_gbps", 800)))

@@ -64,7 +64,7 @@ def test_a_typed_value_wins_and_the_report_names_the_other(tmp_path):
     job = read_job(tmp_path / "job.yaml", [_folder(tmp_path / "rehearsal", PLANNING)])
     assert (
         job.model.activations_gib == 10
-        and "in place of 25 GiB, predicted" in job.source_of("model.activations_gib").note
+        and "in place of 26 GiB, predicted" in job.source_of("model.activations_gib").note
     )
 
 

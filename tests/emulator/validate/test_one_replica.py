@@ -48,7 +48,7 @@ def test_a_limit_that_is_typed_still_applies(setting, check):
         ((), "they hardly pay: 2 replicas of 32 GPUs"),
         (("cluster.gpus=8192",), "they pay: 8 replicas of 1,024 GPUs"),
         (("failures.mtbf=4h",), "they pay"),
-        (("failures.mtbf=4h", "model.parameters=100B"), "none of 2 to 8 fit"),
+        (("failures.mtbf=4h", "model.parameters=120B"), "none of 2 to 8 fit"),
         (("cluster.gpus=8",), "none of 2 to 8 fit"),
     ],
 )

@@ -67,7 +67,7 @@ def test_the_best_setting_is_chosen_over_all_failure_rates():
 
 
 def test_a_combination_that_does_not_fit_is_neither_run_nor_best():
-    job = changed(PAPER, "cluster.hbm_gib", 46.0)  # enough for 4 and 8 replicas
+    job = changed(PAPER, "cluster.hbm_gib", 45.0)  # enough for 4 and 8 replicas
     swept = _swept(job)
     fits = {point.values[0]: point.answer.effective is not None for point in swept.points}
     assert fits == {4: True, 8: True, 12: False} and swept.best == {"layout.replicas": 8}
