@@ -49,6 +49,7 @@ from ftruntime.protocol.ids import MemberId
 
 EXAMPLE = Path(__file__).parents[2] / "examples/at_scale.py"
 STATE = Path(__file__).with_name("state_program.py")
+HONEST = Path(__file__).with_name("honest_program.py")
 SHAPE = JobShape(replicas=2, ranks_per_replica=48)
 SMALL = JobShape(replicas=2, ranks_per_replica=1)
 CRASH = v.Crash(rank=(1, 0), step=1, point="compute.bucket")
@@ -353,3 +354,17 @@ def test_compiling_is_announced_only_if_a_compiler_has_work(compiler, is_said, t
     build_backend()
     with compiling_ahead(has_replicas=False):
         assert "Compiling" not in capfd.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", ["stream bfloat16", "constant skips"])
+def test_the_check_of_the_gradients_spares_a_sound_job_with_a_catch_up_and_a_rollback(words, dry_run):
+    faults = CRASH, v.AllReplicasCrash(step=5, point="compute.launch")
+    schedule = Schedule(job=JobShape(replicas=3, ranks_per_replica=8), faults=faults)
+    check = dry_run([HONEST, *words.split()], schedule, nodes=3)["check"]
+    assert {found["verdict"] for found in check["guarantees"].values()} == {"held"}
+    output = max(dry_run._folder.glob("*/output.txt"), key=lambda file: file.stat().st_mtime).read_text()
+    assert "recomputed the weights from the samples, and they match" in output
+    assert "covered the right number of samples" in output
+    log = max(dry_run._folder.glob("*/job/output.log"), key=lambda file: file.stat().st_mtime).read_text()
+    assert ("not finite" in log) == ("skips" in words)
