@@ -81,22 +81,25 @@ def line_of(row: Row) -> list[str]:
     return cells
 
 
-def llama_gib(sums: str) -> float:
-    """Return the peak of a dry run of Llama 3 8B on 8 GPUs: as two replicas that use ``sums``, or as one."""
+def llama_gib(sums: str) -> list[float]:
+    """Return the allocated and the reserved peak of Llama 3 8B on 8 GPUs, in a dry run of two replicas that
+    use ``sums``, or of one."""
     options = ["--mock-gpu", "h100:8", "--fold", "--json", "summary", *(["--replicas", "2"] if sums else [])]
     command = [*FTHSDP, "run", *options, "--", str(ROOT / "examples/llama.py"), "--steps", "2"]
     with tempfile.TemporaryDirectory() as folder:
         environment = os.environ | ({"FTHSDP_SUMS": sums} if sums else {})
         subprocess.run(command, cwd=folder, env=environment, check=True, timeout=LIMIT_S, stdout=sys.stderr)
-        return float(json.loads(Path(folder, "summary").read_text())["memory"]["allocated_bytes"] / 2**30)
+        memory = json.loads(Path(folder, "summary").read_text())["memory"]
+    return [memory[name] / 2**30 for name in ("allocated_bytes", "reserved_bytes")]
 
 
 def llama() -> str:
-    one, ftar, nccl = map(llama_gib, ("", "ftar", "nccl"))
-    return (
-        f"One replica allocates {one:.2f} GiB. Two allocate {ftar - one:.2f} GiB more with `ftar`, "
-        f"and {nccl - one:.2f} GiB more with `nccl`."
-    )
+    one = llama_gib("")
+    lines = [["one replica", *(f"{gib:.2f}" for gib in one)]]
+    for sums in ("ftar", "nccl"):
+        above = (two - own for two, own in zip(llama_gib(sums), one, strict=True))
+        lines.append([f"two with `{sums}`, above that", *(f"{gib:.2f}" for gib in above)])
+    return markdown(("job", "allocated, GiB", "reserved, GiB"), lines)
 
 
 def main() -> None:
