@@ -180,6 +180,9 @@ def shown(found: dict[str, Any]) -> Group:
 
 
 def _title(found: dict[str, Any]) -> str:
+    given_up = [replica.get("given_up") for replica in found["replicas"]]
+    if found["status"] == "ended" and given_up and all(given_up):
+        return f"{found['job']}: trained its last step, but then failed"
     return f"{found['job']}: {STATE_WORDS.get(found['status'], found['status'])}"
 
 
