@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, ShardPlacementResult
+from torch.distributed.fsdp._fully_shard import _fsdp_common
 from torch.distributed.tensor import DTensor, Partial, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn import functional
@@ -18,6 +18,16 @@ def gathered(x: Tensor, mesh: DeviceMesh, dim: int) -> Tensor:
     return DTensor.from_local(x, mesh, [Shard(dim)]).full_tensor(grad_placements=[Partial()])
 
 
+class Experts(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.randn(EXPERTS, WIDTH, WIDTH) / WIDTH)
+
+    def forward(self, x: Tensor) -> Tensor:
+        own = self.weight.to_local() if isinstance(self.weight, DTensor) else self.weight
+        return (x @ own[:, None]).tanh().sum(0)
+
+
 class Block(nn.Module):
     """With ``cp`` keys come from all parts of a sequence; with ``ep`` tokens visit all ranks' experts."""
 
@@ -27,7 +37,7 @@ class Block(nn.Module):
         super().__init__()
         self.norm, self.query = nn.LayerNorm(WIDTH), nn.Linear(WIDTH, WIDTH)
         self.up, self.down = nn.Linear(WIDTH, 2 * WIDTH), nn.Linear(2 * WIDTH, WIDTH)
-        self.experts = nn.Parameter(torch.randn(EXPERTS, WIDTH, WIDTH) / WIDTH)
+        self.experts = Experts()
         self.rare = nn.Parameter(torch.zeros(WIDTH))  # gets a gradient at some ranks, in some steps
         self.query.bias.requires_grad_(False)
 
@@ -38,8 +48,8 @@ class Block(nn.Module):
         x = x + (self.query(x) @ keys.mT / WIDTH).softmax(-1) @ keys
         x = x + self.down(self.up(self.norm(x)).tanh())
         if self.ep is None:
-            return x + (x @ self.experts[:, None]).tanh().sum(0)
-        own = (gathered(x, self.ep, 0) @ self.experts.to_local()[:, None]).tanh().sum(0)
+            return x + self.experts(x)
+        own = self.experts(gathered(x, self.ep, 0))
         return (
             x + DTensor.from_local(own, self.ep, [Partial()]).redistribute(placements=[Shard(0)]).to_local()
         )
@@ -83,7 +93,8 @@ def parallelize(model: Model, mesh: DeviceMesh) -> Model:
             block.cp = mesh["cp"]
         if "ep" in names:
             block.ep = mesh["ep"]
-            block.experts = nn.Parameter(distribute_tensor(block.experts.detach(), block.ep, [Shard(0)]))
+            whole = block.experts.weight.detach()
+            block.experts.weight = nn.Parameter(distribute_tensor(whole, block.ep, [Shard(0)]))
     if "fsdp" in names:
         _shard(model, mesh)
     return model
@@ -95,13 +106,17 @@ def _shard(model: Model, mesh: DeviceMesh) -> None:
         return mesh[names]._flatten() if len(names) > 1 else mesh[names]
 
     dense, sparse = over("fsdp", "cp", "ep"), over("fsdp", "cp")
-    infos = [FSDPMeshInfo(part, shard_mesh_dim=0) for part in (dense, sparse)]
+    infos = [_fsdp_common.FSDPMeshInfo(part, shard_mesh_dim=0) for part in (dense, sparse)]
 
-    def placement(param: Tensor) -> ShardPlacementResult:
-        return ShardPlacementResult(Shard(0), infos[param.ndim == 3])
+    def placement(param: Tensor) -> _fsdp_common.ShardPlacementResult:
+        return _fsdp_common.ShardPlacementResult(Shard(0), infos[param.ndim == 3])
 
     for block in model.blocks.values():
-        fully_shard(block, mesh=dense, shard_placement_fn=None if block.ep is None else placement)
+        if block.ep is None or hasattr(_fsdp_common, "ShardPlacementResult"):
+            fully_shard(block, mesh=dense, shard_placement_fn=None if block.ep is None else placement)
+        else:  # in torch 2.11 a module has one mesh
+            fully_shard(block.experts, mesh=sparse)
+            fully_shard(block, mesh=dense)
     if model.output is not None:
         fully_shard([model.norm, model.output], mesh=dense)
     fully_shard(model, mesh=dense)
