@@ -336,6 +336,9 @@ class MockGroup(_Group):  # type: ignore[misc]
         reduce_scatter_single,
         all_to_all_single,
     )
+    # Before torch 2.13, functional collectives, and so DTensors, call these names.
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
+    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
 
     def barrier(self, opts: Any = None) -> Work:
         if "cpu" not in self.backends:
