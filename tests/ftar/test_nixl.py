@@ -1,7 +1,8 @@
 """Ranks as processes on nixl: real one-sided writes. Kernels are interpreted. Deaths are in
 tests/benchmarks/test_ftar_recovery.py."""
 
-import contextlib
+import multiprocessing
+import os
 from pathlib import Path
 
 import pytest
@@ -53,9 +54,17 @@ def test_every_nixl_status_has_an_error_class():
 def test_meeting_a_host_that_has_vanished_does_not_wait_for_a_connection(monkeypatch):
     """A blocking connect would time out and raise here; with the system's defaults, after minutes."""
     monkeypatch.setenv("UCX_TLS", "tcp")
-    with namespace() as network, contextlib.ExitStack() as stack:
-        Path("/proc/sys/net/ipv4/tcp_syn_retries").write_text("1")  # of this namespace
+
+    def meet():
         one, other = (NixlWire(MemberId(r, 1), *torch.zeros(2, 4, 64, dtype=torch.uint8)) for r in range(2))
-        stack.callback(one.close), stack.callback(other.close), stack.callback(network.heal)
         network.cut("127.0.0.1", ["127.0.0.1"])
         one.meet(other.me, other.card)
+        os._exit(0)  # closing the wires would wait for the network
+
+    with namespace() as network:
+        Path("/proc/sys/net/ipv4/tcp_syn_retries").write_text("1")  # of this namespace
+        # UCX remembers its process's first namespace. With nixl 1.6, later tests could then reach no peer.
+        process = multiprocessing.get_context("fork").Process(target=meet)
+        process.start()
+        process.join()
+    assert process.exitcode == 0
