@@ -36,6 +36,7 @@ class Config(msgspec.Struct, frozen=True):
     timed: whether differences between times are real durations; if not, times only order the entries
     journal_ends: (replica, incarnation, position, last round) of each journal that may have lost its end
     unstored_rounds: the first and the last round of each span that the store's log has lost
+    wire_dtype: "bfloat16" if the all-reduce rounds large buckets to that type
     """
 
     replicas: int
@@ -71,6 +72,7 @@ class Config(msgspec.Struct, frozen=True):
     loaders: list[int] | None = None
     journal_ends: list[tuple[int, int, int, int]] = []
     unstored_rounds: list[tuple[int, int]] = []
+    wire_dtype: str = "same"
 
 
 class Closed(msgspec.Struct, frozen=True):

@@ -7,7 +7,7 @@ must log the same values. The plan's numbers are checked against the configurati
 
 If tensors are emulated as 64-bit hashes (fidelity ``fingerprint``), each gradient is also recomputed from the
 logged state and samples. With real tensors (fidelity ``tensor``), sums must agree within 1e-6 of the summed
-magnitudes, and states are not recomputed.
+magnitudes, or within the rounding of ``wire_dtype``, and states are not recomputed.
 
 A gradient damaged by a ``corrupt_gradient`` or ``inf_gradient`` fault is counted but is no violation: the
 protocol cannot detect it, and still sums it correctly. A rank with a corrupt state (``corrupt.py``) is not
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from itertools import repeat
 from typing import Any
 
 from . import fingerprint
@@ -28,6 +29,9 @@ from .rounds import Book
 from .world import HeadView, World
 
 TOLERANCE = 1e-6
+BFLOAT16_ERROR = 2**-8  # of one rounding
+BFLOAT16_LEAST = 2**-133
+EXACT_ELEMENTS = 16 << 10  # a bucket of up to so many is never rounded
 FLOAT16_MAX = 65504.0
 BATCH = 512  # gradients that are recomputed together
 PLANTED = ("corrupt_gradient", "inf_gradient")
@@ -41,6 +45,7 @@ class Gradient(Invariant):
         self._exact = world.config.fidelity == "fingerprint"
         self._buckets = world.config.buckets
         self._constant = world.config.batch == "constant"
+        self._rounds = world.config.wire_dtype == "bfloat16"
         self._kept: dict[tuple[int, int], list[int]] = {}  # rank -> its last gradients, if so
         self._computed: list[Entry] = []
         self._planted: dict[tuple[int, int], int] = {}  # rank -> injected corruptions not yet seen
@@ -205,20 +210,25 @@ class Gradient(Invariant):
         assert book.sums is not None
         return [grads for _, grads in sorted(book.sums[e[4]].items())]
 
-    def _difference(self, e: Entry, summands: list[Any], fits: Callable[[float, list[float]], bool]) -> str:
+    def _difference(
+        self, e: Entry, summands: list[Any], fits: Callable[[float, list[float], bool], bool]
+    ) -> str:
         """Return text for an error message that names the first element in which the applied gradient differs
         from the sum of ``summands``."""
         for bucket, (got, *terms) in enumerate(() if self._exact else zip(e[9], *summands, strict=False)):
             for index, (value, *column) in enumerate(zip(got, *terms, strict=False)):
-                if not fits(value, column):
+                if not fits(value, column, self._is_rounded(got)):
                     name = self.world.audit.element(e[4], bucket, index)
                     return f"; the gradient of {name} is {value:.9g}, not {sum(column):.9g}"
         return ""
 
+    def _is_rounded(self, bucket: list[float]) -> bool:
+        return self._rounds and len(bucket) > EXACT_ELEMENTS
+
     def _close_sum(self, e: Entry, book: Book) -> bool:
         parts = self._summands(e, book)
         return len(e[9]) == len(parts[0]) and all(
-            len(got) == len(terms[0]) and _are_close(got, terms)
+            len(got) == len(terms[0]) and _are_close(got, terms, self._is_rounded(got))
             for got, *terms in zip(e[9], *parts, strict=True)
         )
 
@@ -238,20 +248,23 @@ class Gradient(Invariant):
         self.fail(message, e, round=e[5], members=(life.key,))
 
 
-def _equal(got: float, terms: list[float]) -> bool:
+def _equal(got: float, terms: list[float], is_rounded: bool) -> bool:
     return same(got, terms[0])
 
 
-def _are_close(got: list[float], terms: list[list[float]]) -> bool:
+def _are_close(got: list[float], terms: list[list[float]], is_rounded: bool) -> bool:
     columns = list(zip(*terms, strict=True))
     # The sums of placeholder ranks are exact, which is much quicker to see.
-    return got == list(map(sum, columns)) or all(map(_close, got, map(list, columns)))
+    return got == list(map(sum, columns)) or all(map(_close, got, map(list, columns), repeat(is_rounded)))
 
 
-def _close(got: float, terms: list[float]) -> bool:
+def _close(got: float, terms: list[float], is_rounded: bool) -> bool:
     if not all(map(math.isfinite, terms)):
         return got == sum(terms) or (math.isnan(got) and math.isnan(sum(terms)))
     if math.isinf(got):  # finite terms may overflow, in float16 already
         return math.fsum(max(0.0, math.copysign(1.0, got) * term) for term in terms) > FLOAT16_MAX
     scale = math.fsum(abs(term) for term in terms)
-    return abs(got - math.fsum(terms)) <= TOLERANCE * scale + 1e-300
+    allowed = TOLERANCE * scale + 1e-300
+    if is_rounded:
+        allowed += ((1 + BFLOAT16_ERROR) ** len(terms) - 1) * scale + len(terms) * BFLOAT16_LEAST
+    return abs(got - math.fsum(terms)) <= allowed

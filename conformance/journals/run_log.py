@@ -300,6 +300,7 @@ def meta_of(config: JobConfig, hangs: bool = False) -> dict[str, Any]:
         "store_epoch": 1,
         "on_unreadable": c.on_unreadable,
         **({"batch": c.batch} if c.batch == "constant" else {}),
+        **({} if c.ftar.wire_dtype == "same" else {"wire_dtype": c.ftar.wire_dtype}),
         "convergence_bound_s": SLACK_S + stall,
         "progress_bound_s": SLACK_S + stall,
         "stall_bound_s": stall,
