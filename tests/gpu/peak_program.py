@@ -2,7 +2,8 @@
 
     peak_program.py kill|edit|edit-and-wait|pause
 
-Replica 1 is killed in a backward pass, maybe after an edit of this file, or it pauses before a forward pass.
+The last rank of replica 1 is killed in a backward pass, maybe after an edit of this file. Or that replica
+pauses before a forward pass.
 """
 
 import hashlib
@@ -52,7 +53,7 @@ def pause_until_it_catches_up(job):
 
 
 def main(fault):
-    machine = gpu.install("h100:2", compute_bytes=1 << 62, order_seed=1)
+    machine = gpu.install("h100:4", compute_bytes=1 << 62, order_seed=1)
     backends.platform = MockPlatform(machine)
     mesh = replica_mesh()
     torch.manual_seed(0)
@@ -77,7 +78,7 @@ def main(fault):
         is_hit = (job.me.replica, job.me.life, step.number, purpose) == (1, 0, FAULT_STEP, "STEP")
         if is_hit and fault == "pause" and step.first_attempt:
             pause_until_it_catches_up(job)
-        elif is_hit and fault != "pause":
+        elif is_hit and fault != "pause" and job.me.position == job.me.ranks - 1:
             if fault != "kill":
                 Path(__file__).write_text(Path(__file__).read_text() + "EDITED = True\n")
             model[LAYERS // 2].register_full_backward_hook(lambda *_: os.kill(os.getpid(), signal.SIGKILL))
@@ -88,10 +89,11 @@ def main(fault):
         if purpose == "WARM_UP":
             warm_up = take_peak()
     later = take_peak()
-    weights = torch.cat([param.to_local().detach().cpu().flatten() for param in model.parameters()])
+    weights = torch.cat([param.full_tensor().detach().cpu().flatten() for param in model.parameters()])
     digest = hashlib.sha256(weights.numpy()).hexdigest()
     races = list(map(str, machine.races))
-    note(replica=job.me.replica, warm_up=warm_up, later=later, passes=passes, digest=digest, races=races)
+    place = {"replica": job.me.replica, "ranks": job.me.ranks}
+    note(**place, warm_up=warm_up, later=later, passes=passes, digest=digest, races=races)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.forks]
 ROOT = Path(__file__).parents[2]
 
 
-def replicas_after(fault, folder, monkeypatch, sums="ftar"):
+def replicas_after(fault, folder, monkeypatch, sums="ftar", options=()):
     """Run the job, check what holds after any fault, and return the notes of both replicas."""
     pytest.importorskip("tests.gpu.peak_program")  # FTAR needs Triton and nixl
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -20,13 +20,12 @@ def replicas_after(fault, folder, monkeypatch, sums="ftar"):
     script = shutil.copy(ROOT / "tests/gpu/peak_program.py", folder)
     with Processes(folder) as job:
         job.patience_s *= 3
-        job.fthsdp("launch", "--replicas=2", "--folder=job", "--", script, fault)
+        job.fthsdp("launch", "--replicas=2", "--folder=job", *options, "--", script, fault)
         assert job.statuses() == [0], job.diagnosis()
-    notes = map(json.loads, (folder / "notes.jsonl").read_text().splitlines())
-    survivor, other = sorted(notes, key=lambda note: note["replica"])
-    assert survivor["digest"] == other["digest"]
-    for note in (survivor, other):
-        assert not note["races"]
+    lines = (folder / "notes.jsonl").read_text().splitlines()
+    survivor, *_, other = notes = sorted(map(json.loads, lines), key=lambda note: note["replica"])
+    for note in notes:
+        assert note["digest"] == survivor["digest"] and not note["races"]
         assert note["later"] <= note["warm_up"] + 1, note  # checksums of the state may run beside a pass
     return survivor, other
 
@@ -47,6 +46,11 @@ def test_the_warm_up_of_an_edited_replica_covers_its_test(tmp_path, monkeypatch)
     survivor, edited = replicas_after("edit", tmp_path, monkeypatch)
     assert passes(edited, "ADMISSION")
     assert edited["warm_up"] == pytest.approx(survivor["warm_up"] + 4, abs=0.3)
+
+
+def test_the_warm_up_of_a_shrunk_replica_covers_its_test(tmp_path, monkeypatch):
+    _, shrunk = replicas_after("kill", tmp_path, monkeypatch, options=["--ranks=2", "--on-gpu-loss=shrink"])
+    assert shrunk["ranks"] == 1 and passes(shrunk, "ADMISSION") and passes(shrunk, "STEP")
 
 
 def test_a_survivor_that_tests_an_edited_replica_gives_up_its_gradients(tmp_path, monkeypatch):

@@ -23,6 +23,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.shrink import ShrunkLayout, owned_positions
 from ftruntime.shrink_rules import read_rules
+from ftruntime.train.admission.coming_test import will_be_compared
 from ftruntime.train.execution import Execution
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import LayoutError
@@ -186,9 +187,10 @@ class ShrunkProcess(RankProcess):
         first = self.config.origin.step
         check_equal(whole.constants, constants(self._script, self.trainee, self._data_digest, first, until))
         if self._script.given.warm_up or whole.probe:
-            ranges = (
-                whole.probe.ranges if whole.probe else self._first_ranges(self._shrunk.samples(self.config))
-            )
+            samples = self._shrunk.samples(self.config)
+            if not self.trainee.place.on_cpu and will_be_compared(self.entry):
+                samples = self.config.samples_per_step  # as in its test, whose microbatches accumulate
+            ranges = whole.probe.ranges if whole.probe else self._first_ranges(samples)
             for with_noise in (True, False) if self._link.is_padded else (False,):
                 self._link.fill_padding(with_noise)
                 work = JointWork([self._warm_up_work(whole.at(at).config, ranges) for at in self._positions])
