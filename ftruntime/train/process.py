@@ -80,6 +80,8 @@ class RankProcess:
     drivers: list[Driver]
     _recorder: StepRecorder | None = None
     _is_testing = False
+    _has_sum_blocks = False
+    _is_pause_prolonged = False
     _warm_up_sums_in: SharesLoopMemory | None = None  # see ``GradientBlocks.sums``
 
     def __init__(self, me: Environment, script: Script) -> None:
@@ -201,6 +203,7 @@ class RankProcess:
                 self._check_count(finished_job.ledger)
             finished_job.begin_loop(self.config, until)
         sums_in = None if self.trainee.in_place else memory_of_sums(self.trainee.place, self.config)
+        self._has_sum_blocks = sums_in is not None
         yield from self._warming_up(until, sums_in)
         self.trainee.content.optimizer.forget_unread()
         for driver in self.drivers:  # the first one gets SIGTERM, which only a leader acts on
@@ -297,6 +300,24 @@ class RankProcess:
     def pause(self, paused: bool, final: bool = False) -> None:
         for driver in self.drivers:
             driver.pause(paused, final)
+
+    def begin_pause(self) -> None:
+        if not self._is_pause_prolonged:
+            self.pause(True)
+        self._is_pause_prolonged = False
+
+    def end_pause(self, work: Work) -> None:
+        """Rejoin the job after a pause in the body of ``work``, or leave that to ``end_pass``. The buffers
+        with which a GPU catches up may not fit beside the activations of the rest of the step."""
+        if self._has_sum_blocks and work.purpose is Purpose.STEP:
+            self._is_pause_prolonged = True
+        else:
+            self.pause(False)
+
+    def end_pass(self) -> None:
+        if self._is_pause_prolonged:
+            self._is_pause_prolonged = False
+            self.pause(False)
 
     def pause_watchdogs(self, paused: bool) -> None:
         for driver in self.drivers:

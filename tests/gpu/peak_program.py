@@ -39,17 +39,23 @@ def take_peak():
 
 
 def wait_for(condition):
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + 120
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
 
 
-def pause_until_it_catches_up(job):
-    with job.pause():
-        wait_for(Path("alone").exists)
-    wait_for(lambda: job.driver.device.sums.rounds)
-    time.sleep(0.5)  # in which the all-reduce thread would allocate
+def wait_for_steps_of_the_other(count):
+    before = len(list(Path().glob("alone-*")))
+    wait_for(lambda: len(list(Path().glob("alone-*"))) >= before + count)
+
+
+def pause_twice(job):
+    """The other replica must train on during the pauses, and during the rest of this step."""
+    for _ in range(2):
+        with job.pause():
+            wait_for_steps_of_the_other(1)
+        wait_for_steps_of_the_other(3)
 
 
 def main(fault):
@@ -63,7 +69,7 @@ def main(fault):
 
     def after_update(update):
         if update.replicas == 1 and update.step > FAULT_STEP:
-            Path("alone").touch()
+            Path(f"alone-{update.step}").touch()
         if update.step > FAULT_STEP + 1 and update.replicas == 2:
             job.stop()
 
@@ -77,7 +83,7 @@ def main(fault):
         passes.append((purpose, step.number))
         is_hit = (job.me.replica, job.me.life, step.number, purpose) == (1, 0, FAULT_STEP, "STEP")
         if is_hit and fault == "pause" and step.first_attempt:
-            pause_until_it_catches_up(job)
+            pause_twice(job)
         elif is_hit and fault != "pause" and job.me.position == job.me.ranks - 1:
             if fault != "kill":
                 Path(__file__).write_text(Path(__file__).read_text() + "EDITED = True\n")

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from emulator.gpu import install
 from emulator.rehearsal.mock_ftar import MockPlatform
 from fthsdp import Trainer, replica_mesh
+from ftruntime.driver.device import gradients
 from ftruntime.driver.device.external_round import ExternalRound
 from ftruntime.driver.device.sum_blocks import SumBlocks
 from ftruntime.driver.handlers import rounds
@@ -132,6 +133,21 @@ def case_buckets_start_early_only_if_their_sums_fit_too():
     GpuAllocator.capacity_bytes = lambda allocator: capacity_bytes
     _, steps = job_peaks(factors, is_sharded=False)
     assert 1.1 * plain_bytes < steps[0] * len(factors) * WIDTH * WIDTH <= capacity_bytes, steps
+
+
+def case_a_pass_that_frees_its_buckets_does_not_wait_for_a_round_of_zeros():
+    gradients.RELEASE_S = 3600
+    model, optimizer = build([3] * 4, is_sharded=False)
+    job, lent = Trainer(model, optimizer, DataLoader(range(64))), []
+    for step in job.steps(3):
+        for _ in step:
+            step.backward(loss_of(model))
+        if step.number == 2:
+            lent.append(job.driver.device.gradients.sums_for_zeros())
+            assert lent == [job._work.grads.sums]
+            job._body.gradients.make_room(0)  # as an evaluation does
+            assert lent != [job._work.grads.sums]
+    assert lent and not machine.races
 
 
 class PlugIn(Collective):

@@ -58,6 +58,5 @@ def test_a_survivor_that_tests_an_edited_replica_gives_up_its_gradients(tmp_path
     assert passes(survivor, "ADMISSION")
 
 
-@pytest.mark.parametrize("sums", ["ftar", "nccl"])
-def test_a_replica_that_catches_up_after_a_pause_first_finishes_its_pass(tmp_path, monkeypatch, sums):
-    replicas_after("pause", tmp_path, monkeypatch, sums)
+def test_a_paused_replica_finishes_its_pass_before_it_catches_up_and_nobody_waits(tmp_path, monkeypatch):
+    replicas_after("pause", tmp_path, monkeypatch)

@@ -82,7 +82,7 @@ class ExternalRound:
             self.sums = [block[:size] for block, size in zip(blocks, self._sizes, strict=True)]
         else:
             tensors = self._views(self._blocks.padded)
-            if wanted.events is None:  # no pass reserves them
+            if wanted.grads is None:  # no pass reserves them
                 await_driver()
                 wanted = wanted._replace(begins=self._blocks.reserve_all())
         if wanted.grads is None:

@@ -94,7 +94,6 @@ class Gradients:
         self.reported = 0  # the number of leading buckets in that order that are ready
         self.news = threading.Event()  # see ``Summing.news``
         self._accumulation: Accumulation | None = None
-        self._finished: set[int] | None = None  # the buckets of the last launch, also if it is forgotten
         self._is_given_up = False  # whether ``work`` is forgotten when it is computed
         self._events: dict[int, Any] = {}  # the device's event for each bucket that is ready
         self._wait_times_s: list[float] = []  # when each wait of ``work`` began and ended
@@ -127,7 +126,7 @@ class Gradients:
             self._forget_work()
         self.launched = task.ranges
         ranges = task.ranges[kept:]
-        buckets = self._finished = set[int]()
+        buckets: set[int] = set()
         finished = partial(self._bucket_finished, callbacks, buckets)
         dtype = self._state.trainee.dtype
         self._accumulation = Accumulation(self._memory, dtype, finished, self._accumulation, self.narrow)
@@ -169,12 +168,10 @@ class Gradients:
     def sums_for_zeros(self) -> SumBlocks | None:
         """Return the ``SumBlocks``, if any, for a round to which this rank adds only zeros. Gradients that it
         still keeps lend theirs, because a second set may not fit."""
-        return (self.blocks or self._new_blocks()).sums if self._sums_in else None
-
-    @property
-    def is_in_pass(self) -> bool:
-        """Whether the training thread has yet to finish the last launch, even if nobody needs it."""
-        return self._finished is not None and len(self._finished) < len(self.bucket_bytes)
+        sums = (self.blocks or self._new_blocks()).sums if self._sums_in else None
+        if sums is not None:
+            sums.is_free.set()  # a pass that frees its buckets must not wait for that round
+        return sums
 
     def _note_time(self, times_s: list[float]) -> None:
         """Append the time at which the device has done what the training thread has queued."""

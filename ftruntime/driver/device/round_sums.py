@@ -13,7 +13,7 @@ from itertools import starmap
 from typing import Any, Final
 
 from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
-from ftruntime.driver.worker import ComputesNorm, Order, Work
+from ftruntime.driver.worker import ComputesNorm, Work
 from ftruntime.ftar.device.cuda_driver import await_driver
 from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol._bucket_order import order_of
@@ -27,7 +27,6 @@ from .external_round import ExternalRound
 from .gradient_blocks import by_number, in_order
 from .gradients import Gradients
 from .rank_state import RankState
-from .sum_blocks import SumBlocks
 from .threads import DeviceThreads
 
 SMALL_BYTES: Final = 64 << 10  # the norm of such sums takes less time than handing them to another thread
@@ -92,8 +91,6 @@ class RoundSums:
         scales = None
         if zeros:
             blocks = gradients.sums_for_zeros()
-            if blocks is not None and gradients.is_in_pass:
-                wanted = wanted._replace(events=self._reserve_after_pass(blocks), news=gradients.news)
         else:
             assert gradients.work is not None and gradients.blocks is not None, "what is summed was launched"
             grads = gradients.blocks.tensors()
@@ -121,18 +118,6 @@ class RoundSums:
         )
         self.rounds[plan.round] = opened
         return wanted, opened
-
-    def _reserve_after_pass(self, blocks: SumBlocks) -> list[Any]:
-        """Return the ``Summing.events`` of a round of zeros whose ``blocks`` would not fit beside the running
-        pass. That is the rest of a step in which the script has paused, or whose round has failed."""
-        events: list[Any] = []
-        unreserved = [blocks]  # emptied, since the training thread refers to its last order
-
-        def reserve() -> None:
-            events.extend([unreserved.pop().reserve_all()] * len(self._gradients.bucket_bytes))
-
-        self._state.worker.put(Order(reserve, self._gradients.news.set))
-        return events
 
     def _host_blocks(self) -> list[Bytes]:
         """Return host memory for a round's sums. Its pages are faulted in now, while the others compute,

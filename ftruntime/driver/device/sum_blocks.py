@@ -10,8 +10,6 @@ the stream of the training loop, as the activations do, and they are ordered wit
                                                                    loop's stream
     retries               nobody: it has those of the last round   the same event, and that round's norm
     sends zeros           the all-reduce thread, all at once       ``Summing.begins``
-    sends zeros, and is   the training thread, when that pass has  the event of that allocation
-    still in a pass       ended and its activations are free
 
 Freeing needs no event. The update reads the buffers on the loop's stream. The all-reduce, the norm and copies
 to the host refer to them until the host has seen their kernels end.
@@ -30,7 +28,7 @@ from ftruntime.driver.ring_bytes import whole_units
 class SumBlocks:
     """Holds a block of ``memory`` for the reduced gradients of each bucket of ``sizes`` bytes.
 
-    is_free:  set when nobody holds the blocks any more
+    is_free:  set when nobody holds the blocks any more, or when nobody should wait for that
     """
 
     def __init__(self, memory: SharesLoopMemory, sizes: Sequence[int]) -> None:
@@ -55,8 +53,8 @@ class SumBlocks:
     def _allocate(self, buckets: Sequence[int]) -> Any:
         with self._memory.on_loop_stream():
             for bucket in buckets:
-                if bucket not in self._blocks:
-                    self._blocks[bucket] = self._memory.take(whole_units(self.sizes[bucket]))
+                if bucket not in self._blocks:  # a round of zeros may do this beside a pass
+                    self._blocks.setdefault(bucket, self._memory.take(whole_units(self.sizes[bucket])))
             return self._memory.mark()  # kernels that are queued there may still use that memory
 
     def padded(self, bucket: int) -> Any:
