@@ -27,8 +27,10 @@ def switch():
     os.environ["FTHSDP_FTAR_LOOP"] = "native"  # or a CPU could fall back to the Python loop
     Pace.idle_s = 0.01  # all ranks poll on one emulated core
     if other := os.environ.get("OTHER_UCX"):
+        dlopen = ctypes.CDLL(None).dlopen  # ctypes binds all symbols at once, and ucm needs one of ucs
+        dlopen.restype = ctypes.c_void_p
         for name in ("ucm", "ucs", "uct", "ucp"):  # each needs those before it
-            ctypes.CDLL(str(Path(other, f"lib{name}.so.0")), os.RTLD_GLOBAL)
+            assert dlopen(bytes(Path(other, f"lib{name}.so.0")), os.RTLD_LAZY | os.RTLD_GLOBAL), name
     # All ranks are forks of this process, so that FTAR and nixl are imported once.
     importlib.import_module("ftruntime.ftar.communicator")
     importlib.import_module("ftruntime.ftar.transport.nixl_wire").ucx_library()
