@@ -46,6 +46,7 @@ def train(sizes):
         for rows in step:
             x, y, losses = rows[:, :-1], rows[:, 1:], []
             if stages > 1:
+                x = x.contiguous()  # torch 2.11's pipelines refuse other strides
                 schedule.step(*([] if index else [x]), target=y, losses=losses)
                 step.record(sum(losses), weight=y.numel() if losses else 0)
             else:
