@@ -136,6 +136,7 @@ nav:
           - ftruntime/train/README.md
           - ftruntime/launch/README.md
           - ftruntime/checkpoints/README.md
+          - ftruntime/compat/README.md
           - fthsdp/doctor/README.md
       - Test harness:
           - conformance/README.md
