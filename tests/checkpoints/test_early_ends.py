@@ -16,7 +16,7 @@ from tests.processes import Processes
 from tests.stores.disk import small_disk
 from tests.train.alone import await_storage
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.forks]
 SCRIPT = """
 import json, sys, time, torch
 from pathlib import Path

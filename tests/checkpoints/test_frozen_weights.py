@@ -24,6 +24,8 @@ from tests.processes import Processes
 
 from .frozen import FrozenJob, adapted, disk_bytes
 
+pytestmark = pytest.mark.forks
+
 
 @pytest.fixture
 def job(tmp_path):

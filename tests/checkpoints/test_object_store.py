@@ -48,7 +48,7 @@ from tests.train.test_shelf import flat, trained
 from .frozen import FrozenJob
 from .s3 import BUCKET, SECRET, TEAM_KEY, S3Server, needs_s3
 
-pytestmark = [pytest.mark.slow, needs_s3]
+pytestmark = [pytest.mark.slow, needs_s3, pytest.mark.forks]
 
 
 @pytest.fixture(scope="module")

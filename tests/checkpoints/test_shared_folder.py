@@ -9,6 +9,8 @@ from ftruntime.checkpoints.catalogue import damage, recorded, step_in, sums_of
 from ftruntime.train.checkpoints import _shared_folder
 from tests.processes import Processes, free_port, free_port_pair
 
+pytestmark = pytest.mark.forks
+
 # Each host has a working directory of its own, in which "disk" is a folder or a link.
 SCRIPT = """
 import errno, os, sys, time, torch

@@ -17,7 +17,7 @@ from fthsdp.cli import main
 from tests.processes import Processes
 from tests.stores.served import TOKEN
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.forks]
 SCRIPT = Path(__file__).with_name("faulty_script.py")
 
 
@@ -50,7 +50,8 @@ def test_the_status_says_why_a_replica_was_restarted(tmp_path):
             return job.fthsdp("node", f"127.0.0.1:{port}", "--host", host, "--", SCRIPT)
 
         def trains_in(restart):
-            job.until(lambda: job.output.partition(f"restart {restart}: running")[2].count("trains ") > 5)
+            line = f"restart {restart}: running" if restart else "replica 0 started"
+            job.until(lambda: job.output.partition(line)[2].count("trains ") > 5)
 
         node = start_node("first")
         for restart, fault in enumerate(["killed", "exception", "hang"]):

@@ -11,7 +11,7 @@ import pytest
 
 from tests.processes import Processes
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.forks]
 
 
 def results_of(how, ranks, folder):

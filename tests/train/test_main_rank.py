@@ -6,6 +6,8 @@ import pytest
 
 from tests.processes import Processes
 
+pytestmark = pytest.mark.forks
+
 SCRIPT = """
 import os, signal
 import torch

@@ -9,6 +9,8 @@ import pytest
 
 from .alone import Site
 
+pytestmark = pytest.mark.forks
+
 FTHSDP = (sys.executable, "-m", "fthsdp")
 
 SCRIPT = """

@@ -13,7 +13,7 @@ from tests.processes import Processes
 from . import drawn_habits
 from .drawn_habits import STEPS, SURPRISES
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.forks]
 SCRIPT = drawn_habits.__file__
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
 MOCK = ["-m", "fthsdp", "run", "--mock-gpu=h100:2", "--order-seed=1"]

@@ -12,6 +12,8 @@ from tests.processes import Processes
 
 from .running import ROOT, SMALL, end_equal, held
 
+pytestmark = pytest.mark.forks
+
 STEPS = 20
 
 

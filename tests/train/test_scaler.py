@@ -17,6 +17,8 @@ from fthsdp import ConfigError, Trainer, replica_mesh
 from ftruntime.train.state._grad_scaler import advance
 from tests.processes import Processes
 
+pytestmark = pytest.mark.forks
+
 STEPS = 12
 ROWS = torch.arange(STEPS * 24.0).sin().view(-1, 3)
 
