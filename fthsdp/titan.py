@@ -12,13 +12,11 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from ftruntime.compat.torch_version import require_torch
-from ftruntime.train import final_refusals
+# On an older torch, this import ends the program with one line, before that of torchtitan fails.
+from ftruntime.train import Job  # noqa: F401
 
 from .adapters.versions import check_torchtitan, needs
 
-with final_refusals():
-    require_torch("fthsdp.titan")
 check_torchtitan()
 with needs("torchtitan"):
     import torchtitan.config
