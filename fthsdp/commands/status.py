@@ -138,7 +138,8 @@ def frame(found: dict[str, Any]) -> dict[str, Any]:
     if found["status"] == "stalled":  # the plan still names its contributors, but they do not train
         states = ["waiting" if state == "up" else state for state in states]
     if found["status"] in WELL_OVER:  # its processes are gone, as they should be
-        states = [FINISHED] * len(states)
+        failed = _failed_for_good(found)
+        states = [state if replica in failed else FINISHED for replica, state in enumerate(states)]
     lost = [f"time lost: {text.lost_text(found)}"] if "time lost" in facts else []
     notes = text.Rows("Notes", [], [[line] for line in (*lost, *text.remarks(found))])
     tables = (text.failure_table(found), text.replica_rows(found), text.host_table(found), notes)
@@ -179,10 +180,17 @@ def shown(found: dict[str, Any]) -> Group:
     return Group(headline, *alerts, *lines, *tables)
 
 
+def _failed_for_good(found: dict[str, Any]) -> list[int]:
+    """Return the replicas of an ended job that the launcher has given up, and for which it has failed."""
+    rows = enumerate(found["replicas"] if found["status"] == "ended" else ())
+    return [replica for replica, row in rows if row.get("given_up")]
+
+
 def _title(found: dict[str, Any]) -> str:
-    given_up = [replica.get("given_up") for replica in found["replicas"]]
-    if found["status"] == "ended" and given_up and all(given_up):
-        return f"{found['job']}: trained its last step, but then failed"
+    if failed := _failed_for_good(found):  # an export fails only at the main replica
+        some = f"replica {failed[0]} has" if len(failed) == 1 else f"{len(failed)} replicas have"
+        who = "then" if len(failed) == len(found["replicas"]) else some
+        return f"{found['job']}: trained its last step, but {who} failed"
     return f"{found['job']}: {STATE_WORDS.get(found['status'], found['status'])}"
 
 
