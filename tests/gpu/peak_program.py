@@ -1,9 +1,9 @@
 """A job of two replicas on mock GPUs, in which each process notes its peak memory for ``test_peaks.py``.
 
-    peak_program.py kill|edit|edit-and-wait|pause
+    peak_program.py kill|edit|edit-and-wait|pause|left-out
 
 The last rank of replica 1 is killed in a backward pass, maybe after an edit of this file. Or that replica
-pauses before a forward pass.
+pauses before a forward pass, or catches up between it and the backward pass.
 """
 
 import hashlib
@@ -58,6 +58,14 @@ def pause_twice(job):
         wait_for_steps_of_the_other(3)
 
 
+def catch_up_in_mid_pass(job):
+    """Leave the job and return at once. The state is fetched, and cannot be installed until the pass ends."""
+    job.driver.pause(True)
+    wait_for_steps_of_the_other(1)
+    job.driver.pause(False)
+    wait_for_steps_of_the_other(6)
+
+
 def main(fault):
     machine = gpu.install("h100:4", compute_bytes=1 << 62, order_seed=1)
     backends.platform = MockPlatform(machine)
@@ -84,14 +92,17 @@ def main(fault):
         is_hit = (job.me.replica, job.me.life, step.number, purpose) == (1, 0, FAULT_STEP, "STEP")
         if is_hit and fault == "pause" and step.first_attempt:
             pause_twice(job)
-        elif is_hit and fault != "pause" and job.me.position == job.me.ranks - 1:
+        elif is_hit and fault not in ("pause", "left-out") and job.me.position == job.me.ranks - 1:
             if fault != "kill":
                 Path(__file__).write_text(Path(__file__).read_text() + "EDITED = True\n")
             model[LAYERS // 2].register_full_backward_hook(lambda *_: os.kill(os.getpid(), signal.SIGKILL))
         elif job.last_update is not None and job.last_update.replicas == 1:
             time.sleep(0.3)  # the other replica needs the cores
         for x in step:
-            step.backward(model(x.cuda()).square().mean())
+            loss = model(x.cuda()).square().mean()
+            if is_hit and fault == "left-out" and step.first_attempt:
+                catch_up_in_mid_pass(job)
+            step.backward(loss)
         if purpose == "WARM_UP":
             warm_up = take_peak()
     later = take_peak()

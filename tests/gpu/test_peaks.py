@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.forks]
 ROOT = Path(__file__).parents[2]
 
 
-def replicas_after(fault, folder, monkeypatch, sums="ftar", options=()):
+def replicas_after(fault, folder, monkeypatch, sums="ftar", options=(), more_bytes=0):
     """Run the job, check what holds after any fault, and return the notes of both replicas."""
     pytest.importorskip("tests.gpu.peak_program")  # FTAR needs Triton and nixl
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -26,7 +26,8 @@ def replicas_after(fault, folder, monkeypatch, sums="ftar", options=()):
     survivor, *_, other = notes = sorted(map(json.loads, lines), key=lambda note: note["replica"])
     for note in notes:
         assert note["digest"] == survivor["digest"] and not note["races"]
-        assert note["later"] <= note["warm_up"] + 1, note  # checksums of the state may run beside a pass
+        # Checksums of the state may run beside a pass.
+        assert note["later"] <= note["warm_up"] + 1 + more_bytes, note
     return survivor, other
 
 
@@ -60,3 +61,8 @@ def test_a_survivor_that_tests_an_edited_replica_gives_up_its_gradients(tmp_path
 
 def test_a_paused_replica_finishes_its_pass_before_it_catches_up_and_nobody_waits(tmp_path, monkeypatch):
     replicas_after("pause", tmp_path, monkeypatch)
+
+
+def test_a_replica_that_catches_up_in_mid_pass_holds_only_one_set_of_reduced_gradients(tmp_path, monkeypatch):
+    survivor, left_out = replicas_after("left-out", tmp_path, monkeypatch, "nccl", more_bytes=4)
+    assert left_out["later"] > survivor["later"] + 2  # it has sent zeros beside its activations

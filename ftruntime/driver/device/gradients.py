@@ -24,7 +24,7 @@ from ftruntime.wire import Loop
 
 from .accumulation import Accumulation
 from .duplication import Duplication
-from .gradient_blocks import BucketViews, GradientBlocks, reserve_sums, weighted
+from .gradient_blocks import BucketViews, GradientBlocks, reserve_sums, sum_blocks_of, weighted
 from .rank_state import RankState
 from .recomputation import Recomputation
 from .sum_blocks import SumBlocks
@@ -95,6 +95,7 @@ class Gradients:
         self.news = threading.Event()  # see ``Summing.news``
         self._accumulation: Accumulation | None = None
         self._is_given_up = False  # whether ``work`` is forgotten when it is computed
+        self._abandoned: Callable[[], Work | None] = lambda: None  # weakly, a forgotten pass that may run on
         self._events: dict[int, Any] = {}  # the device's event for each bucket that is ready
         self._wait_times_s: list[float] = []  # when each wait of ``work`` began and ended
         state.before_each_change(self._forget_work)
@@ -166,9 +167,12 @@ class Gradients:
         return GradientBlocks(self._memory, self.bucket_bytes, self.narrow, self._sums_in)
 
     def sums_for_zeros(self) -> SumBlocks | None:
-        """Return the ``SumBlocks``, if any, for a round to which this rank adds only zeros. Gradients that it
-        still keeps lend theirs, because a second set may not fit."""
-        sums = (self.blocks or self._new_blocks()).sums if self._sums_in else None
+        """Return the ``SumBlocks``, if any, for a round to which this rank adds only zeros. A pass that still
+        runs, or gradients that it still keeps, lend theirs, because a second set may not fit."""
+        if self._sums_in is None:
+            return None
+        running = self._abandoned()
+        sums = (running and sum_blocks_of(running.grads)) or (self.blocks or self._new_blocks()).sums
         if sums is not None:
             sums.is_free.set()  # a pass that frees its buckets must not wait for that round
         return sums
@@ -364,6 +368,8 @@ class Gradients:
         return [as_lists([block], self._dtype_of(bucket, block))[0] for bucket, block in fetched]
 
     def _forget_work(self) -> None:
+        if self.work is not None and not self.computed:  # so no update reads its sums (!)
+            self._abandoned = weakref.ref(self.work)
         self._wait_times_s = []
         self.work = None
         self.blocks = None
