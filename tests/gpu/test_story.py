@@ -12,14 +12,18 @@ from emulator.rehearsal import _story
 from emulator.rehearsal._fault_words import WHAT, WHEN, in_words
 from emulator.rehearsal.faults import KINDS, draw_faults, struck_file
 from emulator.rehearsal.progress import ProgressWatch, write_commit
-from emulator.rehearsal.report import Finding, Stopped, Usage, report
+from emulator.rehearsal.report import Finding, Sizes, Stopped, Usage, report
 from emulator.rehearsal.settings import Rehearsal
 from emulator.rehearsal.step_time import Timing
 from emulator.timing.costs import costs_of
 from faultinject import JobShape, kind_of
 from faultinject import vocabulary as v
-from fthsdp.commands.run_verdict import carry_out
+from fthsdp.commands import run_verdict
+from fthsdp.commands.run_verdict import Checked, carry_out
+from fthsdp.validate.folders import open_folder
 from ftruntime.protocol import store as s
+from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Commit
 from ftruntime.protocol.ids import MemberId
 from ftruntime.stores import DurableRegister
@@ -84,10 +88,10 @@ def test_a_fault_in_a_recovery_is_shown_at_the_step_of_the_job(tmp_path):
 
 
 class Ended:
-    """A program without replicas that has left ``reports``, and exits with ``status``."""
+    """A program that has left ``reports``, and exits with ``status``."""
 
-    def __init__(self, folder, status, reports):
-        self.rehearsal = Rehearsal(("a.py",), "h100", None, 1, None, 0, 1, (0,), (), folder)
+    def __init__(self, folder, status, reports, replicas=0):
+        self.rehearsal = Rehearsal(("a.py",), "h100", None, 1, None, replicas, 1, (0,), (), folder)
         self.run = lambda: status
         for each in reports:
             report(folder, each)
@@ -114,3 +118,24 @@ def test_the_outcome_of_a_program_comes_first_and_what_was_not_tested_last(
     assert first.startswith(f"dry run: {outcome} ") and last.startswith("dry run: Not tested: CUDA kernels")
     kept = (tmp_path / "report.txt").read_text()
     assert kept.startswith(outcome) and "substituted: CUDA kernels: " in kept
+
+
+@pytest.mark.parametrize("check", ["passes", "fails", "is interrupted"])
+def test_validate_takes_a_dry_run_that_has_ended_well_only_if_its_check_passes(check, tmp_path, monkeypatch):
+    def check_job(rehearsal, status):
+        if check == "is interrupted":
+            raise KeyboardInterrupt
+        (tmp_path / run_verdict.REPORT).touch()
+        return Checked({"guarantees": {}}, ["the check has failed: exactly_once"] if check == "fails" else [])
+
+    monkeypatch.setattr(run_verdict, "check_job", check_job)
+    (tmp_path / "journals").mkdir()
+    (tmp_path / "journals/job.json").write_bytes(encode(JobConfig(replicas=2, ranks_per_replica=1)))
+    job = Ended(tmp_path, 0, [USAGE, Sizes(1 << 20, 3 << 20, 1.0, witnessed=False)], replicas=2)
+    with contextlib.suppress(KeyboardInterrupt):
+        carry_out(job, Timing(costs_of("h100"), 1.0, None, None), None, keep=False)
+    if check == "passes":
+        assert open_folder(tmp_path).planning.peak_bytes == USAGE.peak_bytes
+    else:
+        with pytest.raises(ConfigError, match="did not pass; make it pass"):
+            open_folder(tmp_path)
