@@ -29,7 +29,7 @@ from .record import Held, held_at
 from .replay_lag import ReplayLag
 from .run import WHOLE, Run, RunState
 from .session import Session
-from .step_time import StepTimes, close_limit_s, lateness_s, longest_step_s, round_limit_s
+from .step_time import UNTIMED_S, StepTimes, close_limit_s, lateness_s, longest_step_s, round_limit_s
 from .stragglers import Stragglers
 from .tap_lag import Lag, TapLag
 from .task import task_of
@@ -582,8 +582,10 @@ class Orders:
         layouts = self.session.client.members.layouts(plan.contributors)
         longer = stretch(config, plan.ranges_by_replica(), layouts) * passes(config, plan.base.step)
         seconds = longest_step_s(config.timeouts, self.step_times) * (longer - 1)
-        is_ahead = head.closes > 0 or self.session.me not in plan.contributors
-        seconds += longer * lateness_s(config.timeouts, self.session.client.members.step_s, is_ahead)
+        step_s, sends_zeros = self.session.client.members.step_s, self.session.me not in plan.contributors
+        if step_s is None and sends_zeros and config.revision > 8:
+            step_s = UNTIMED_S  # it has no step to compute, and the contributors still notice a hung peer
+        seconds += longer * lateness_s(config.timeouts, step_s, head.closes > 0 or sends_zeros)
         if config.stragglers == "ignore":
             return seconds
         found = Stragglers(config, plan.base.step, self.session.client.members.live_records(head))

@@ -97,3 +97,12 @@ def test_a_rank_may_finish_its_export_when_its_leader_has_failed_for_the_last_sa
     (leader_s,) = times_of(outcome, r"rank 0/0.0 +\[exits with 76")
     (other_s,) = times_of(outcome, rf"rank 0/1.0 +\[exits with {status}")
     assert 4 < other_s - leader_s < 1000 and times_of(outcome, r"launcher +\[exits with 3")
+
+
+@pytest.mark.slow
+def test_replicas_that_start_late_join_at_the_second_of_the_long_steps(simulator):
+    times = {"step_s": 200.0, "save_s": 200.0, "start_s": 57.0, "seed": 4229769831}
+    history = job(script="trainer", replicas=3, until=3, settings={"catch_up": {"mode": "zeros"}}, **times)
+    outcome = check(simulator, history)
+    assert times_of(outcome, "1 of 3 replicas hold step 1, catching up")
+    assert times_of(outcome, "3 of 3 replicas hold step 2") and not times_of(outcome, "try 2")
