@@ -110,6 +110,9 @@ class Connection:
         """Queue ``frame``, and send what the socket takes now."""
         if not self.open:
             return
+        is_next = not (self._queue or self._writing or self._flushing or self._paused)
+        if is_next and len(frame.views) == 1 and frame.done is None and self._sent_whole(frame):
+            return  # most frames, for which the queue would cost more than the system call
         self._queue.append(frame)
         self.queued += frame.size
         if self.queued > self.room:
@@ -168,6 +171,20 @@ class Connection:
         except OSError:  # it is closed already, or a sandbox lacks the option
             return 0
 
+    def _sent_whole(self, frame: Frame) -> bool:
+        """Send a frame of one view. Return False if some of it is left to be queued."""
+        view = frame.views[0]
+        try:
+            sent = self.sock.send(view[: self.turn])
+        except BlockingIOError:
+            return False
+        except OSError as error:
+            self.lose(error.strerror or str(error))
+            return True
+        if sent < len(view):
+            frame.begun, frame.views[0] = True, view[sent:]
+        return sent == len(view)
+
     def _flush(self) -> None:
         """Send queued frames without blocking. Frames that completion callbacks send meanwhile are queued."""
         self._flushing = True
@@ -194,8 +211,6 @@ class Connection:
         """Send at most ``most`` bytes in one system call, and return how many were sent. A zero-copy
         (``lent``) payload is sent by itself. Ordinary buffers before it are sent together, up to ``GATHERED``
         at a time."""
-        if len(self._queue) == 1 and len((frame := self._queue[0]).views) == 1 and not frame.lent:
-            return self.sock.send(frame.views[0][:most])  # most frames; this call is much cheaper
         views: list[memoryview] = []
         for frame in self._queue:
             for view in frame.views:

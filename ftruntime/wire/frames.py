@@ -51,8 +51,8 @@ class Frame:
         lent: bool = False,
     ) -> None:
         body = _encode(message)
-        parts = [memoryview(part).cast("B") for part in payload if len(part)] if payload else []
-        length = sum(map(len, parts))
+        parts = [memoryview(part).cast("B") for part in payload if len(part)] if payload else ()
+        length = sum(map(len, parts)) if parts else 0
         if len(body) > MAX_BODY or length > MAX_PAYLOAD:
             raise FrameError(f"a frame of {len(body)} + {length} bytes is larger than a frame can be")
         self.views = [memoryview(HEADER.pack(len(body), length) + body), *parts]

@@ -54,8 +54,8 @@ class Loop:
         self._wake_in, self._wake_out = socket.socketpair()
         for end in (self._wake_in, self._wake_out):
             closed_in_children(end).setblocking(False)
-        self._selector.register(self._wake_in, READ, self._woken)
-        self._rewatched = False  # whether a watch has changed since this turn's events were collected
+        self._keys: dict[int, selectors.SelectorKey] = {}  # by descriptor; the selector's own map is slow
+        self.watch(self._wake_in, READ, self._woken)
         self._running, self._sleeps = True, False
         self._mark = (self.now(), 0.0)  # when timers last fired, and the thread's CPU time then
         self._was_late = False
@@ -97,18 +97,14 @@ class Loop:
     def watch(self, sock: socket.socket | int, mask: int, act: Callable[[int], object]) -> None:
         """Call ``act(mask)`` whenever ``sock`` (or another descriptor) is ready for any of ``mask``; called
         again, it changes the mask."""
-        self._rewatched = True
-        # By number, because a failed look-up of a socket describes it, with two system calls.
-        if (sock if isinstance(sock, int) else sock.fileno()) in self._selector.get_map():
-            self._selector.modify(sock, mask, act)
-        else:
-            self._selector.register(sock, mask, act)
+        number = sock if isinstance(sock, int) else sock.fileno()
+        change = self._selector.modify if number in self._keys else self._selector.register
+        self._keys[number] = change(sock, mask, act)
 
     def forget(self, sock: socket.socket | int) -> None:
         """Stop watching ``sock``, without closing it."""
-        self._rewatched = True
         try:
-            self._selector.unregister(sock)
+            del self._keys[self._selector.unregister(sock).fd]
         except (KeyError, ValueError):
             return
 
@@ -131,10 +127,10 @@ class Loop:
         self._sleeps = True  # before the queue is checked: see ``call``
         patience, begin = self._patience(), self.now()
         ready = self._selector.select(patience)
-        self._sleeps = self._rewatched = False
+        self._sleeps = False
         asleep = self.now() - begin
         for key, mask in ready:
-            if not self._rewatched or self._selector.get_map().get(key.fd) is key:
+            if self._keys.get(key.fd) is key:  # or an earlier callback has changed its watch
                 key.data(mask)
         for _ in range(len(self._handed)):
             self._handed.popleft()()

@@ -32,6 +32,17 @@ def test_messages_arrive_in_order_in_both_directions():
     assert [message.count for message, _ in pair.heard["near"]] == [-n for n in range(500)]
 
 
+@pytest.mark.parametrize("turn", [1, 7])
+def test_messages_that_the_socket_takes_only_in_part_arrive_whole_and_in_order(turn):
+    pair = Pair().up()
+    pair.near.turn = turn
+    for count in range(20):
+        pair.near.send(Frame(_ack(count)))
+    pair.until(lambda: len(pair.heard["far"]) == 20)
+    assert [message.count for message, _ in pair.heard["far"]] == list(range(20))
+    assert pair.near.queued == 0
+
+
 @pytest.mark.parametrize("size", [1, 8, 65_535, 65_536, 65_537, 9_000_001])
 def test_a_payload_lands_in_the_buffer_that_the_receiver_chooses(size):
     pair, content = Pair().up(), random.Random(size).randbytes(size)

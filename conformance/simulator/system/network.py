@@ -284,20 +284,17 @@ class Selector:
         self._descriptors = kernel.process.descriptors
         self._waiter: Task | None = None
 
-    def register(self, source: Any, events: int, data: object = None) -> None:
+    def register(self, source: Any, events: int, data: object = None) -> selectors.SelectorKey:
         number = source if isinstance(source, int) else source.fileno()
         self._keys[number] = selectors.SelectorKey(source, number, events, data)
         self._descriptors[number].on_event = self._stir
         self._stir(number)
+        return self._keys[number]
 
     modify = register
 
-    def unregister(self, source: Any) -> None:
-        number = source if isinstance(source, int) else source.fileno()
-        del self._keys[number]
-
-    def get_map(self) -> dict[int, selectors.SelectorKey]:
-        return self._keys
+    def unregister(self, source: Any) -> selectors.SelectorKey:
+        return self._keys.pop(source if isinstance(source, int) else source.fileno())
 
     def close(self) -> None:
         self._keys.clear()
