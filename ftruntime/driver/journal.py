@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import struct
 import time
 import zlib
 from pathlib import Path
@@ -24,6 +25,8 @@ from ftruntime.wire import closed_in_children
 INCOMPLETE: Final = "incomplete"  # an empty file beside journals that lack entries
 LAUNCHER: Final = "launcher.log"
 SHORT_WINDOW_BITS: Final = 10
+STORED_BYTES: Final = 320  # deflating so few takes most of an entry's time, and saves a quarter at best
+ZLIB_STORED: Final = b"\x78\x01\x01"  # begins a zlib stream of one block that is not deflated
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -72,11 +75,17 @@ class Journal:
 
 
 def _compressed(data: bytes) -> bytes:
+    if (size := len(data)) <= STORED_BYTES:
+        return b"".join((ZLIB_STORED, struct.pack("<HH", size, size ^ 0xFFFF), data, _adler32(data)))
     if len(data) > 1 << SHORT_WINDOW_BITS:
         return zlib.compress(data, 1)
     # By default zlib clears 128 KiB of tables for each entry, which pushes the rank's data out of the cache.
     compressor = zlib.compressobj(1, wbits=SHORT_WINDOW_BITS, memLevel=2)
     return compressor.compress(data) + compressor.flush()
+
+
+def _adler32(data: bytes) -> bytes:
+    return zlib.adler32(data).to_bytes(4, "big")
 
 
 def delete_journal(path: Path) -> None:

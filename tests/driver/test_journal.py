@@ -57,3 +57,12 @@ def test_partial_writes_are_continued_until_the_entry_is_complete(tmp_path, monk
     journal(["long", 1.0, "x" * 100])
     journal.close()
     assert list(LogReader(tmp_path / "1-0-0.log")) == [["long", 1.0, "x" * 100]]
+
+
+def test_entries_of_each_length_are_read_back_whether_stored_or_deflated(tmp_path):
+    entries = [["word", 1.0, "x" * length] for length in range(1100)]
+    journal = Journal(tmp_path / "launcher.log")
+    for entry in entries:
+        journal(entry)
+    journal.close()
+    assert list(LogReader(tmp_path / "launcher.log")) == entries
