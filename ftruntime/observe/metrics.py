@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from ftruntime.protocol.errors import ConfigError
 
-from .http_server import BoundedServer
 from .observed_event import ObservedEvent
 from .stalls import PHASES
 
@@ -22,6 +21,8 @@ class Metrics:
                 "FTHSDP_METRICS_PORT is set, but prometheus_client is not there: "
                 "pip install 'fthsdp[observe]'"
             ) from None
+        from .http_server import BoundedServer  # late, because every rank imports this module at its start
+
         registry = prometheus.CollectorRegistry()
         names = ["replica", "position"]
         self._own = {"replica": str(replica), "position": str(position)}

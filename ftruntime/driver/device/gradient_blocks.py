@@ -7,7 +7,7 @@ steps at once.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory, SharesLoopMemory
@@ -30,6 +30,9 @@ class BucketViews(Sequence[Any]):
 
     def __len__(self) -> int:
         return len(self._buckets)
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self._view, self._buckets)
 
     def __getitem__(self, index: Any) -> Any:
         found = self._buckets[index]
