@@ -1,6 +1,6 @@
 """Keeps logs and indices in a temporary database, so that the memory of a check does not grow with the job.
 
-SQLite keeps a few megabytes in memory. The rest goes to a file in ``TMPDIR`` or /var/tmp, which has no name.
+SQLite keeps up to 32 MiB in memory. The rest goes to a file in ``TMPDIR`` or /var/tmp, which has no name.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from conformance.checker import Entry
 
 SCHEMA: Final = """
 PRAGMA journal_mode = OFF;
+PRAGMA cache_size = -32768;
 CREATE TABLE rows (spool INTEGER, place REAL, time REAL, content BLOB);
 CREATE INDEX in_order ON rows (spool, place);
 CREATE TABLE facts (topic TEXT, name, content BLOB, PRIMARY KEY (topic, name)) WITHOUT ROWID;

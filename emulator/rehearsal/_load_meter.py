@@ -78,7 +78,9 @@ class RankCounts:
         self._has_announced = False
 
     def peer_message(self, body: Buffer) -> None:
-        tag = _tag(body)
+        # Decoding all messages twice took a tenth of the ranks' time.
+        is_short = body[0] >> 4 == SHORT_ARRAY and body[1] >> 5 == SHORT_STRING
+        tag = str(body[2 : 2 + (body[1] & 31)], "utf-8") if is_short else _fields(body)[0]
         if tag in self._left_out:
             return
         counts = self.counts
@@ -115,18 +117,12 @@ def _fields(body: Buffer) -> list[Any]:
     return decoded if isinstance(decoded, list) else [""]
 
 
-def _tag(body: Buffer) -> object:
-    """Return the tag of an encoded message. Decoding all messages twice took a tenth of the ranks' time."""
-    if body[0] >> 4 == SHORT_ARRAY and body[1] >> 5 == SHORT_STRING:
-        return str(body[2 : 2 + (body[1] & 31)], "utf-8")
-    return _fields(body)[0]
-
-
 class MeteredConnection(Connection):
     """A connection that tells its ``owner`` of each message after the handshake."""
 
     owner: RankCounts | None = None
-    is_to_store = False
+    count_sent: Callable[[Buffer], None]  # these two come with the owner
+    count_received: Callable[[Buffer], None]
     is_repeat = False
 
     @property
@@ -139,20 +135,13 @@ class MeteredConnection(Connection):
 
     def _count_and_decode(self, body: Buffer) -> Any:
         message = self._decode(body)
-        self._count(body, is_sent=False)
+        self.count_received(body)
         return message
 
     def send(self, frame: Frame) -> None:
         if self.owner is not None:
-            self._count(frame.views[0][HEADER.size :], is_sent=True)
+            self.count_sent(frame.views[0][HEADER.size :])
         super().send(frame)
-
-    def _count(self, body: Buffer, is_sent: bool) -> None:
-        assert self.owner is not None
-        if self.is_to_store:
-            self.owner.store_message(self, body, is_sent)
-        else:
-            self.owner.peer_message(body)
 
     def close(self) -> None:
         if self.owner is not None:
@@ -209,9 +198,11 @@ class LoadMeter:
             connection.owner = rank
             rank.sockets += 1
             if peer.kind == "store":
-                connection.is_to_store = True
+                connection.count_sent = partial(rank.store_message, connection, is_sent=True)
+                connection.count_received = partial(rank.store_message, connection, is_sent=False)
                 self._to_store.add(connection)
             else:
+                connection.count_sent = connection.count_received = rank.peer_message
                 rank.counts["new_connections"] += peer.kind in ("rank", "tree")
         met(connection, peer)
 

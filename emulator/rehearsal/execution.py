@@ -55,6 +55,8 @@ from .witnessed_trainee import WitnessedGradients, WitnessedTrainee, for_witness
 
 UNCROWDED = 4  # so many ranks on a core poll as on a real host
 POLL_SHARE_S = 2e-3  # between idle polls, for each further rank: polls then fill about a fifth of the core
+POLL_PER_LIGHT_RANK_S = 1e-5  # a hundredth of what a light rank adds to a step
+LONGEST_POLL_S = 0.025
 
 
 def changed_settings(asked: Struct, used: Struct, prefix: str = "") -> Iterator[tuple[str, str, str]]:
@@ -215,7 +217,10 @@ class RehearsedExecution(Execution):
         from .mock_ftar import MockPlatform  # needs Triton
 
         network = Network(self._injector, self.rehearsal.shape)
-        Pace.idle_s = max(Pace.idle_s, POLL_SHARE_S * (self.rehearsal.timeout_factor - UNCROWDED))
+        rehearsal = self.rehearsal
+        light_ranks = rehearsal.shape.ranks - rehearsal.processes if rehearsal.nodes else 0
+        among_light_s = min(POLL_PER_LIGHT_RANK_S * light_ranks, LONGEST_POLL_S)
+        Pace.idle_s = max(Pace.idle_s, POLL_SHARE_S * (rehearsal.timeout_factor - UNCROWDED), among_light_s)
 
         def delay_s(peer: int) -> float:
             return network.delay_s((peer, position), (replica, position))

@@ -7,6 +7,7 @@ slots are registered with nixl as host memory, since that is what backs a mock G
 
 from __future__ import annotations
 
+import os
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
@@ -40,6 +41,8 @@ class MockPlatform(Platform):
     def __init__(self, machine: Machine, delay_s: Callable[[int], float] | None = None) -> None:
         self._machine = machine
         self._delay_s = delay_s
+        # UCX spins for 0.4 s when it patches mmap for its cache of registrations, which FTAR does not need.
+        os.environ.setdefault("UCX_MEM_MMAP_HOOK_MODE", "none")
 
     def check(self, device: str) -> None:
         """Accept the device, which needs no driver."""

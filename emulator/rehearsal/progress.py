@@ -88,12 +88,16 @@ class ProgressWatch:
         self._read_bytes = 0  # of ``COMMITS``
         self._placing_s = PLACING_S * rehearsal.timeout_factor if has_hosts else math.inf
         self._rehearsal = rehearsal
-        self._began = self._moved = self._shown = time.monotonic()
+        self.restart_clock()
         self._progress: Progress | None = None
         self._patience_s = 0.0  # unknown until a rank has made its Trainer
         self._earlier_config = self._config_version()  # of an earlier launch in this folder
         for name in (PROGRESS, COMMITS, STALL, EVENTS):
             (rehearsal.folder / name).unlink(missing_ok=True)
+
+    def restart_clock(self) -> None:
+        """Count the job's time, and its time limits, from now on."""
+        self._began = self._moved = self._shown = time.monotonic()
 
     def look(self) -> str:
         """Show new faults, recoveries and the progress. Return why the job counts as stalled, or ""."""

@@ -127,16 +127,20 @@ def _naming_ranks(rehearsal: Rehearsal, is_quiet: bool, main: Main) -> int:
     return main()
 
 
-def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Sequence[Main] = ()) -> int:
-    """Run a launcher, and those of its ``nodes`` that are on this machine. Return the job's exit status."""
+def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Callable[[], Sequence[Main]] | None = None) -> int:
+    """Run a launcher, and those of its nodes that are on this machine. Return the job's exit status.
+
+    ``nodes`` returns them, and may take seconds, in which the launcher starts its store.
+    """
     folder = rehearsal.folder
     is_quiet = bool(rehearsal.command)  # ``fthsdp launch`` has none, and must say how nodes can join
-    watch = ProgressWatch(rehearsal, has_hosts=bool(nodes), is_alone=is_quiet)
+    watch = ProgressWatch(rehearsal, has_hosts=nodes is not None, is_alone=is_quiet)
     ahead = {index: f for index, f in enumerate(rehearsal.faults) if not has_struck(folder, index)}
     breaks_hosts = any(kind_of(fault) in DEVICE_ERRORS for fault in ahead.values())
-    launcher, *others = tasks = [
-        Task(partial(_naming_ranks, rehearsal, is_quiet, main)) for main in (launch, *nodes)
-    ]
+    launcher = Task(partial(_naming_ranks, rehearsal, is_quiet, launch))
+    others = [Task(partial(_naming_ranks, rehearsal, is_quiet, main)) for main in (nodes or list)()]
+    tasks = [launcher, *others]
+    watch.restart_clock()
     stops: list[Stopped] = []
 
     def note_stop() -> None:
