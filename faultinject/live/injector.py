@@ -15,7 +15,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -61,6 +61,11 @@ def struck_file(folder: Path, index: int, part: object = None) -> Path:
     """Return the marker file that says that fault ``index`` has struck. A fault that strikes several times,
     such as once in each replica, has a file for each ``part``."""
     return folder / "lives" / f"fault-{index}-{'all' if part is None else part}"
+
+
+@cache
+def _marker_of(folder: Path, index: int) -> bytes:
+    return bytes(struck_file(folder, index))
 
 
 def acted_file(folder: Path, index: int) -> Path:
@@ -111,10 +116,11 @@ class Injector:
         current file operation in the step, and must equal the fault's ``operation`` (0 if it has none).
         """
         for index, fault in self.faults.items():
-            if fault.at is not None:
-                is_due = point != START and time.monotonic() >= self.started_s + fault.at
+            if (at_s := fault.get("at")) is not None:
+                is_due = point != START and time.monotonic() >= self.started_s + at_s
             else:
-                is_due = point == PHASE_POINTS.get(fault.phase, fault.point) and step >= (fault.step or 0)
+                own_point = PHASE_POINTS.get(fault.get("phase", ""), fault.get("point"))
+                is_due = point == own_point and step >= (fault.step or 0)
             if is_due and (fault.operation or 0) == operation and self.begins_here(index):
                 if not struck_file(self.folder, index, self.part(index)).exists():
                     yield index, fault
@@ -140,9 +146,9 @@ class Injector:
     def struck(self, kind: str) -> Iterator[tuple[int, Written, float]]:
         """Yield (index, fault, age in seconds) for each fault of ``kind`` that any process has injected."""
         for index, fault in self.faults.items():
-            if fault.kind == kind:
+            if fault["kind"] == kind:  # for each message, and an attribute would take ten times as long
                 with contextlib.suppress(FileNotFoundError):
-                    yield index, fault, time.time() - struck_file(self.folder, index).stat().st_mtime
+                    yield index, fault, time.time() - os.stat(_marker_of(self.folder, index)).st_mtime
 
     def active(self, kind: str) -> list[Written]:
         """Return the faults of a kind that hit this process and whose duration is not over. This marks them

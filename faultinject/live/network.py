@@ -49,14 +49,17 @@ class Network:
             for index, fault in injector.faults.items()
             if fault.kind in LASTING_KINDS
         }
+        kinds = {injector.faults[index].kind for index in self._faults}
+        self._kinds = [kind for kind in LASTING_KINDS if kind in kinds]
 
     def _hitting(self, source: Party, target: Party) -> Iterator[tuple[Any, float, Written]]:
         """Yield (fault, seconds left, the injector's ``Written`` form of the fault) for each active fault
         that hits messages from ``source`` to ``target``."""
-        for kind in LASTING_KINDS if self._faults else ():
+        for kind in self._kinds:
             for index, written, age_s in self._injector.struck(kind):
-                if age_s < written.duration and affects(self._faults[index], self._shape, source, target):
-                    yield self._faults[index], written.duration - age_s, written
+                left_s = written["duration"] - age_s
+                if left_s > 0 and affects(self._faults[index], self._shape, source, target):
+                    yield self._faults[index], left_s, written
 
     def delay_s(self, source: Party, target: Party, size_bytes: int = 0) -> float:
         """Return the longest delay, in seconds, that an active fault adds to a message from ``source`` to

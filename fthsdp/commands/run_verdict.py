@@ -49,7 +49,10 @@ NOT_TESTED: Final = 3  # an exit status
 REPORT: Final = "report.txt"  # in the job's folder
 PREFIX: Final = "dry run: "  # of our lines, where the program prints its own too
 SHOWN_LINES: Final = 20  # of the output of a job that has failed
-NOISE: Final = re.compile(r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[[WI]\d+ |\s*$")
+NOISE: Final = re.compile(
+    r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[[WI]\d+ |\s*$"
+    r"|.* replica \d+ waits for nodes: 0 of \d+ are free$"  # the launcher starts before its nodes
+)
 
 
 class Checked(NamedTuple):
