@@ -22,6 +22,7 @@ MAX_COMPRESSED = 256 << 20  # bytes; a length beyond it is not one that a writer
 MAX_BLOCK = 1 << 30  # bytes of one block when inflated
 FORMAT = 1  # of logs, which have no number in it; from 2 on they begin with this mark and the number
 MARK = b"FTFM"
+_decode = msgspec.msgpack.Decoder(list[Entry]).decode
 
 
 class CorruptLog(ValueError):
@@ -54,10 +55,13 @@ class LogReader:
         return heapq.merge(*map(self._read, parts), key=itemgetter(1))
 
     def _read(self, path: Path) -> Iterator[Entry]:
-        decoder = msgspec.msgpack.Decoder(list[Entry])
         with path.open("rb") as file:
             for number, offset, payload in self._payloads(path, file):
-                yield from self._entries(path, decoder, number, offset, payload)
+                try:
+                    entries = _entries(payload)
+                except CorruptLog as error:
+                    raise CorruptLog(f"{path}: block {number} at byte {offset} {error}") from None
+                yield from entries
 
     def _payloads(self, path: Path, file: BinaryIO) -> Iterator[tuple[int, int, bytes]]:
         number = offset = 0
@@ -82,25 +86,18 @@ class LogReader:
             yield number, offset, payload
             offset += 4 + length
 
-    def _entries(
-        self,
-        path: Path,
-        decoder: msgspec.msgpack.Decoder[list[Entry]],
-        number: int,
-        offset: int,
-        payload: bytes,
-    ) -> list[Entry]:
-        where = f"{path}: block {number} at byte {offset}"
-        inflater = zlib.decompressobj()
-        try:
-            raw = inflater.decompress(payload, MAX_BLOCK)
-            if not inflater.eof:
-                raise CorruptLog(f"{where} is incomplete or inflates to more than {MAX_BLOCK} bytes")
-            return decoder.decode(raw)
-        except zlib.error as error:
-            raise CorruptLog(f"{where} does not inflate: {error}") from None
-        except msgspec.MsgspecError as error:
-            raise CorruptLog(f"{where} is not an array of entries: {error}") from None
+
+def _entries(payload: bytes) -> list[Entry]:
+    inflater = zlib.decompressobj()
+    try:
+        raw = inflater.decompress(payload, MAX_BLOCK)
+        if not inflater.eof:
+            raise CorruptLog(f"is incomplete or inflates to more than {MAX_BLOCK} bytes")
+        return _decode(raw)
+    except zlib.error as error:
+        raise CorruptLog(f"does not inflate: {error}") from None
+    except msgspec.MsgspecError as error:
+        raise CorruptLog(f"is not an array of entries: {error}") from None
 
 
 def _only_zeros_follow(file: BinaryIO) -> bool:

@@ -10,16 +10,26 @@ from ftruntime.threads import thread_pool
 from ftruntime.wire import Loop
 
 
+def _finished(result: object) -> Future[Any]:
+    future: Future[Any] = Future()
+    future.set_result(result)
+    return future
+
+
+_NO_RESULT = _finished(None)  # shared, since most tasks take less time than a new future
+
+
 class InlineExecutor(Executor):
     """Runs each task at once, on the thread that submits it."""
 
     def submit(self, task: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future: Future[Any] = Future()
         try:
-            future.set_result(task(*args, **kwargs))
+            result = task(*args, **kwargs)
         except Exception as error:
-            future.set_exception(error)
-        return future
+            failed: Future[Any] = Future()
+            failed.set_exception(error)
+            return failed
+        return _NO_RESULT if result is None else _finished(result)
 
 
 class BackgroundThread:
