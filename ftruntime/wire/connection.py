@@ -254,7 +254,7 @@ class Connection:
     def _read(self) -> None:
         budget = self.turn
         while self.open and budget > 0:
-            room = self._room()[:budget]
+            room = self._payload_room()[:budget] if self._left else self._buffer[self._end :][:budget]
             try:
                 got = self.sock.recv_into(room)
             except BlockingIOError:
@@ -265,25 +265,23 @@ class Connection:
                 return self.lose("closed by the peer")
             budget -= got
             try:
-                self._got(got)
+                if self._left:
+                    self._got_payload(got)
+                else:
+                    self._end += got
+                    self._parse()
             except FrameError as error:
                 return self.lose(str(error))
             if got < len(room) and not self._left:
                 return  # drained; the selector reports any further data
 
-    def _room(self) -> memoryview:
-        """Return the memory into which the next bytes are received."""
-        if self._left and self._payload is not None:
+    def _payload_room(self) -> memoryview:
+        """Return the memory into which the next bytes of a payload are received."""
+        if self._payload is not None:
             return self._payload[len(self._payload) - self._left :]
-        if self._left:
-            return self._buffer[: min(self._left, len(self._buffer))]  # thrown away
-        return self._buffer[self._end :]
+        return self._buffer[: self._left]  # thrown away
 
-    def _got(self, count: int) -> None:
-        if not self._left:
-            self._end += count
-            self._parse()
-            return
+    def _got_payload(self, count: int) -> None:
         self._left -= count
         if not self._left:
             self._deliver_payload()
@@ -305,13 +303,13 @@ class Connection:
                 self._begin_payload(message, payload)
             else:
                 self.on_message(message, None)
-        self._make_room(HEADER.size)
+        if self._start == self._end:
+            self._start = self._end = 0
+        else:
+            self._make_room(HEADER.size)
 
     def _make_room(self, needed: int) -> None:
         """Move the unparsed bytes to the front of the buffer, which grows to at least ``needed`` bytes."""
-        if self._start == self._end and needed <= len(self._buffer):
-            self._start = self._end = 0
-            return
         rest = bytes(self._buffer[self._start : self._end])
         if needed > len(self._buffer):
             self._buffer = memoryview(bytearray(max(needed, 2 * len(self._buffer))))
