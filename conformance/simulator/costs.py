@@ -174,7 +174,8 @@ TOLERANCES: Final = f"""\
 - A step's all-reduce and commit may take {STEP_SLACK_S:g} s, and {FTAR_POLLS_S:g} s more with simulated FTAR.
   Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
-  each launcher that was killed. It can be too low after the launcher was frozen."""
+  each launcher that was killed. It can be too low after the launcher was frozen. It begins with the first
+  launcher that gets past its imports."""
 
 
 def scale(cost: Cost, history: History) -> float:
