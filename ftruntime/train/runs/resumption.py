@@ -790,10 +790,16 @@ class Resumption:
         with contextlib.suppress(OSError):  # then no checkpoint can be written either
             for number in itertools.count(2) if self._found.head is None else ():
                 folder = self._folder(replace(config, initial_digest=prefix + config.initial_digest))
-                if not any(folder.glob("step-*")):
+                if not any(folder.glob("step-*")) or self._has_begun_in(folder):
                     break
                 prefix = f"{self.job_id}-{number}:"
         return prefix
+
+    def _has_begun_in(self, folder: Path) -> bool:
+        """Whether the checkpoints in ``folder`` are of the other replicas, which have begun the job since
+        this process looked for it."""
+        head = read_store(self._me, self.config.job, QUIET_S)[0].head
+        return head is not None and self._folder_of(head) == folder
 
     def describe(self, config: JobConfig, feed: dict[str, int], counted: dict[str, int]) -> Run:
         """Return the job's settings, including ``feed``, the constants that fix the sample order. Raises
