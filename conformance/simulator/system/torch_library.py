@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -16,6 +17,7 @@ import torch
 import torch._dynamo  # optimizers import it at their first use
 import torch.distributed as dist
 import torch.distributed.checkpoint
+from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch.distributed import c10d_logger, distributed_c10d
 from torch.nn.utils import clip_grad
 
@@ -30,10 +32,10 @@ REDUCTIONS: Final = ((dist.ReduceOp.SUM, np.sum), (dist.ReduceOp.MAX, np.max), (
 
 
 class _TorchState:
-    """Exchanges the gradient mode, which each thread has, and the generator, which each process has."""
+    """Exchanges the gradient mode, which each thread has, and the generators, which each process has."""
 
     def __init__(self) -> None:
-        self._generators: dict[Process, torch.Tensor] = {}
+        self._generators: dict[Process, tuple[torch.Tensor, Any, Any]] = {}
         self._owner: Process | None = None
         self._without_gradients: set[Task] = set()
 
@@ -47,9 +49,16 @@ class _TorchState:
         process = task.process
         if process is not self._owner and task is process.main and b"RANK" in process.environment:
             if self._owner is not None:
-                self._generators[self._owner] = torch.get_rng_state()
+                states = torch.get_rng_state(), get_bit_generator(), random.getstate()
+                self._generators[self._owner] = states
             if process in self._generators:
-                torch.set_rng_state(self._generators[process])
+                of_torch, of_numpy, of_python = self._generators[process]
+                torch.set_rng_state(of_torch)
+                set_bit_generator(of_numpy)
+                random.setstate(of_python)
+            else:  # in a real process, these two begin with entropy
+                set_bit_generator(np.random.MT19937(process.pid))
+                random.seed(process.pid)
             self._owner = process
 
 
