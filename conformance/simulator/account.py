@@ -45,6 +45,7 @@ class Account:
     whole_s:        when the job last became whole
     healed_s:       by then all faults with a duration are over
     may_fail_job:   the present submission may end with a status other than 0
+    has_taken_over: a retry has dealt the samples of a replica that dropped out to the others
     is_state_lost:  a fault has hit the last replica that held the newest state
     unsaveable_s:   for how long faults have kept saves from succeeding, in all
     """
@@ -62,7 +63,7 @@ class Account:
         self.whole_s = now
         self.charges: list[Charge] = []
         self.may_fail_job = False
-        self.is_state_lost = False
+        self.is_state_lost = self.has_taken_over = False
         self.unsaveable_s = 0.0
         self.stalled_s = 0.0
         self._last_saves: list[Cost] = []
@@ -140,7 +141,7 @@ class Account:
         for charge in self.charges:
             cost = charge.cost
             total_s += cost.stall_s * costs.scale(cost, history) + cost.stalls * charge.lasts_s
-            total_s += costs.catch_up_stall_s(history)
+            total_s += costs.catch_up_stall_s(history, self.has_taken_over)
             later = (one.cost for one in self.charges if charge.at_s < one.at_s < charge.over_s)
             if cost.is_silent and any(one.restarts or one is costs.PAUSE for one in later):
                 total_s += costs.SECOND_FAULT_S

@@ -158,7 +158,7 @@ TOLERANCES: Final = f"""\
 - Once its recovery begins, a replica trains again within its script's start, {WARM_UP_STEPS} warm-up steps,
   three saves, four transfers of the state, and {CATCH_UP_STEPS} steps with their replays.
 - Survivors also wait for slow replays, for a fetch that outlasts `catch_up.window`, and for one step if they
-  take over the missing samples.
+  take over the missing samples, as any job does where its data ends.
 - While the storage is down or slow, a step may wait for {SHARD_END_CALLS} calls for each shard that ends in
   it. A shard with a short last batch ends in the step that reads it, or in the next.
 - A second fault that ends the round during a silent one adds {SECOND_FAULT_S:g} s to the stall.
@@ -175,7 +175,8 @@ TOLERANCES: Final = f"""\
   Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
   each launcher that was killed. It can be too low after the launcher was frozen. It begins with the first
-  launcher that gets past its imports."""
+  launcher that gets past its imports. If the script waits in half of a launch's steps, those may count in
+  full."""
 
 
 def scale(cost: Cost, history: History) -> float:
@@ -190,13 +191,13 @@ def step_s(history: History) -> float:
     return history.step_s + STEP_SLACK_S + FTAR_POLLS_S * history.has_ftar
 
 
-def catch_up_stall_s(history: History) -> float:
+def catch_up_stall_s(history: History, has_taken_over: bool) -> float:
     """Return what the survivors may spend on a replica that drops out, beyond the table's stall."""
     settings, seconds = history.settings, replays_s(history)
     if history.fetch_s > (settings.get("catch_up", {}).get("window", 64) - 2) * history.step_s:
         seconds += 2 * history.fetch_s
     is_constant = settings.get("batch") == "constant" or any(launch.elastic for launch in history.launches)
-    if is_constant or "max_stream_lag" in settings:
+    if is_constant or "max_stream_lag" in settings or has_taken_over:
         seconds += history.step_s  # they train its samples
     return seconds
 

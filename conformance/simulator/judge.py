@@ -133,6 +133,10 @@ class Judge:
     def _stored(self, before: Head, head: Head) -> None:
         if head.plan.ring() != before.plan.ring() or head.plan.contributors != before.plan.contributors:
             console.add("store", f"[round {head.round}: {head.plan.reason}]")
+        if head.end == before.end and (dealt := head.plan.ranges_by_replica()):
+            earlier = before.plan.ranges_by_replica()
+            missing = {one for replica in earlier.keys() - dealt.keys() for one in earlier[replica]}
+            self.account.has_taken_over |= any(missing & {*ranges} for ranges in dealt.values())
         if head.rollback is not None and head.rollback != before.rollback:
             self.witness.rollback_stored(head.rollback.to_step, head.sent_back)
             if goodput := self._goodputs.get(self.cluster.folder):
@@ -150,6 +154,7 @@ class Judge:
                 len(trainers) / replicas,
                 is_first=not self.account.trainers,
                 is_slowed=self.account.has(costs.DELAY),
+                has_waited=self.account.has(costs.WAIT, costs.WAIT._replace(restarts=False)),
             )
         finished = {rank.replica for rank in self._exports} if self.ends_twice else set()
         expected = {replica for replica in range(replicas) if self.faults.failures[replica] < costs.RETRIES}

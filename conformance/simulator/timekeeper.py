@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
+from itertools import groupby
+from statistics import median_high
 from typing import NamedTuple
 
 from . import costs
@@ -51,6 +53,8 @@ class _Step(NamedTuple):
     number: int
     least_s: float
     most_s: float
+    waited_s: float  # beyond ``most_s``, by a wait of the script
+    launch: int
 
 
 class Goodput:
@@ -62,13 +66,19 @@ class Goodput:
         self.was_watched = True  # by a launcher that was never frozen
         self.unseen_s = 0.5  # until the launcher runs
         self._steps: list[_Step] = []
+        self._launches = 0
 
-    def committed(self, now: float, step: int, share: float, is_first: bool, is_slowed: bool) -> None:
+    def committed(
+        self, now: float, step: int, share: float, is_first: bool, is_slowed: bool, has_waited: bool = False
+    ) -> None:
         """Note a step that a ``share`` of the replicas trained. A launch's first may count as its start, and
         one that ``is_slowed`` by a link may count in full."""
         longest_s = min(now - self._committed_s, math.inf if is_slowed else self._longest_step_s)
         self.rolled_back(step - 1)
-        self._steps.append(_Step(step, 0.0 if is_first else share * self._step_s, share * longest_s))
+        least_s = 0.0 if is_first else share * self._step_s
+        waited_s = share * (now - self._committed_s - longest_s) if has_waited else 0.0
+        self._launches += is_first
+        self._steps.append(_Step(step, least_s, share * longest_s, waited_s, self._launches))
         self._committed_s = now
 
     def rolled_back(self, step: int) -> None:
@@ -79,4 +89,7 @@ class Goodput:
         total_s = max(self._committed_s - self._began_s, 1e-3)
         error = costs.GOODPUT_ERROR + (self._step_s + self.unseen_s) / total_s
         least_s, most_s = sum(one.least_s for one in self._steps), sum(one.most_s for one in self._steps)
+        for _, steps in groupby(self._steps, lambda one: one.launch):
+            waits_s = [one.waited_s for one in steps]
+            most_s += sum(waits_s) if median_high(waits_s) else 0.0  # that launch's usual step has a wait
         return least_s / total_s - error if self.was_watched else 0.0, most_s / total_s + error
