@@ -7,6 +7,7 @@ import threading
 from types import SimpleNamespace
 
 import numpy as np
+import pytest
 
 from ftruntime.checkpoints import PlainShelf, rotation
 from ftruntime.driver.handlers.checkpoint_writer import CheckpointWriter
@@ -106,3 +107,31 @@ def test_a_failed_save_deletes_what_a_dead_leader_has_left_on_the_disk(tmp_path)
     assert results.get(timeout=60)
     writer.flush(60)
     assert steps_in(tmp_path) == [2, 3]
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_restore_waits_for_the_save_of_its_checkpoint_only_if_that_is_not_stored(tmp_path, is_stored):
+    may_write, has_read = threading.Event(), threading.Event()
+
+    class SlowShelf(PlainShelf):
+        def write(self, name, state, why=""):
+            may_write.wait(60)
+            super().write(name, state, why)
+
+        def read(self, name, size):
+            try:
+                return super().read(name, size)
+            finally:
+                has_read.set()
+
+    if is_stored:
+        PlainShelf(tmp_path, 0).write("initial", np.zeros(8, np.uint8))
+    writer, results = leader(SlowShelf(tmp_path, 0)), queue.SimpleQueue()
+    writer.save("initial", print)
+    writer.restore("initial", lambda state, reason: results.put((reason, may_write.is_set())))
+    assert has_read.wait(60)
+    if not is_stored:
+        may_write.set()
+    assert results.get(timeout=30) == ("", not is_stored)
+    may_write.set()
+    writer.flush(60)

@@ -174,13 +174,13 @@ class CheckpointWriter:
         seconds = GIVE_UP_S + size / SLOWEST_BPS
         end = self._once_in_time(lambda reason: done(None if reason else found.pop(), reason), seconds)
 
-        def read() -> None:
+        def read(is_being_written: bool = False) -> None:
             reason = _failure(lambda: found.append(shelf.read(name, size)))
-            self._loop.call(lambda: end(reason))
+            self._loop.call(lambda: self._queue(read) if reason and is_being_written else end(reason))
 
-        if self._seal is not None and self._unwritten and name not in self._unwritten:
-            # A rollback must not wait for the save of a state that it gives up.
-            RankThread(target=read, name="ft-restore", daemon=True).start()
+        if self._seal is not None and self._unwritten:
+            # A rollback must not wait for the save of a state that it gives up, or that is stored already.
+            RankThread(target=read, args=(name in self._unwritten,), name="ft-restore", daemon=True).start()
         else:
             self._queue(read)
 
