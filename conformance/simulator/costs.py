@@ -175,7 +175,7 @@ TOLERANCES: Final = f"""\
   Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
   each launcher that was killed. It can be too low after the launcher was frozen. It begins with the first
-  launcher that gets past its imports. If the script waits in half of a launch's steps, those may count in
+  launcher that starts the job. If the script waits in half of a launch's steps, those may count in
   full."""
 
 

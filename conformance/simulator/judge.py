@@ -335,8 +335,8 @@ class Judge:
         self._unexcused = []
         if status and not account.may_fail_job:
             self.report("status", f"the job fails with status {status} without a cause: {lines[-1:]}")
-        ends_at_once = status == INTERRUPTED or (status < 0 and not lines)  # the latter in its imports
-        if main.name == "launcher" and not self.cluster.ranks and ends_at_once:
+        has_begun = status != INTERRUPTED and any("] launching " in line for line in lines)
+        if main.name == "launcher" and not self.cluster.ranks and not has_begun:
             self._goodputs.pop(self.cluster.folder, None)  # it had not begun its account
         elif main.name == "launcher" and status >= 0:
             self._check_last_lines(status, lines[-3:])
