@@ -256,7 +256,7 @@ def test_a_replica_that_never_returns_ends_in_a_verdict_with_its_replay(dry_run,
     hangs = "import os, time\ntime.sleep(1e4 * int(os.environ['FTHSDP_LIFE']))\nmesh ="
     text = EXAMPLE.read_text().replace("mesh =", hangs)
     (tmp_path / "train.py").write_text(
-        text.replace("audit=True", "config={'timeouts': {'round': 8, 'chunk': 2}}")
+        text.replace("config={", "config={'timeouts': {'round': 8, 'chunk': 2}, ")
     )
     with pytest.raises(AssertionError, match=r"STALLED: .*replica 1 has not started again") as failure:
         dry_run([tmp_path / "train.py"], Schedule(job=SMALL, faults=(CRASH,)))
