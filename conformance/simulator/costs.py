@@ -191,7 +191,7 @@ def step_s(history: History) -> float:
     return history.step_s + STEP_SLACK_S + FTAR_POLLS_S * history.has_ftar
 
 
-def catch_up_stall_s(history: History, has_taken_over: bool) -> float:
+def catch_up_stall_s(history: History, has_taken_over: bool = False) -> float:
     """Return what the survivors may spend on a replica that drops out, beyond the table's stall."""
     settings, seconds = history.settings, replays_s(history)
     if history.fetch_s > (settings.get("catch_up", {}).get("window", 64) - 2) * history.step_s:
