@@ -85,6 +85,7 @@ class Orders:
         "_stalled",
         "_stalled_rolls",
         "_trial_extensions",
+        "_tried",
         "_unreadable",
         "admission",
         "down",
@@ -135,6 +136,7 @@ class Orders:
         self._trial_extensions = 0  # further restarts, for a trial that has the work of several steps
         self._restoring = ""  # the checkpoint that the ranks restore, if they fetch from no donor
         self._unreadable: tuple[str, ...] = ()
+        self._tried: Plan | None = None  # the newest plan that was begun, where it can matter to patience
         self._spoilt: tuple[SampleRange, ...] = ()  # samples whose gradient was not finite when last tried
 
     def _clone_orders(self, other: Orders) -> None:
@@ -565,6 +567,8 @@ class Orders:
         attest = self.admission.attests(head, self.session.me, self.session.client.members)
         task = task_of(plan, self.session.me, self._strict(head, plan), patience_s, attest)
         self.down.append(m.Begin(plan, task))
+        if self.session.client.members.step_s or self._config.batch == "constant":
+            self._tried = plan
         if self.session.me in plan.contributors:
             self.run, self._outrun = Run(plan), 0
             self.tap_lag, self._replay_lag = TapLag(), ReplayLag()
@@ -581,17 +585,32 @@ class Orders:
         config = self._config
         layouts = self.session.client.members.layouts(plan.contributors)
         longer = stretch(config, plan.ranges_by_replica(), layouts) * passes(config, plan.base.step)
-        seconds = longest_step_s(config.timeouts, self.step_times) * (longer - 1)
         step_s, sends_zeros = self.session.client.members.step_s, self.session.me not in plan.contributors
+        is_ahead = sends_zeros or (head.closes > 0 and not self._all_continue(plan))
+        own = 1.0  # its wait begins only after its own work
+        if config.revision > 8 and not is_ahead:
+            own = stretch(config, {self.session.me.replica: plan.ranges_of(self.session.me)}, {})
+        seconds = longest_step_s(config.timeouts, self.step_times) * (longer - own)
         if step_s is None and sends_zeros and config.revision > 8:
             step_s = UNTIMED_S  # it has no step to compute, and the contributors still notice a hung peer
-        seconds += longer * lateness_s(config.timeouts, step_s, head.closes > 0 or sends_zeros)
+        seconds += longer * lateness_s(config.timeouts, step_s, is_ahead)
         if config.stragglers == "ignore":
             return seconds
         found = Stragglers(config, plan.base.step, self.session.client.members.live_records(head))
         if self._is_replay:
             return max(seconds, found.lateness_s(plan.ranges_by_replica()))
         return max(seconds, found.measured_lateness_s(plan.ranges_by_replica()))
+
+    def _all_continue(self, plan: Plan) -> bool:
+        """Whether all contributors of the retry ``plan`` keep their work, so that none begins the step anew."""
+        config, tried = self._config, self._tried
+        if tried is None or config.revision < 9 or config.gradient_retention == "none":
+            return False
+        earlier = dict(zip(tried.contributors, tried.ranges, strict=True))
+        return (tried.round, tried.base) == (plan.round - 1, plan.base) and all(
+            member in earlier and ranges[: len(earlier[member])] == earlier[member]
+            for member, ranges in zip(plan.contributors, plan.ranges, strict=True)
+        )
 
     def _strict(self, head: Head, plan: Plan) -> bool:
         """Whether a rank with a non-finite gradient votes no in this round (design 3.11).

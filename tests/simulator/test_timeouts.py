@@ -106,3 +106,11 @@ def test_replicas_that_start_late_join_at_the_second_of_the_long_steps(simulator
     outcome = check(simulator, history)
     assert times_of(outcome, "1 of 3 replicas hold step 1, catching up")
     assert times_of(outcome, "3 of 3 replicas hold step 2") and not times_of(outcome, "try 2")
+
+
+@pytest.mark.parametrize("step_s", [14.0, 200.0])
+@pytest.mark.parametrize("point", ["compute.launch", "compute.bucket"])
+def test_survivors_with_unequal_shares_of_a_constant_batch_do_not_accuse_each_other(simulator, point, step_s):
+    kill = fault("crash", rank=[1, 0], point=point, step=4)
+    outcome = check(simulator, job(kill, replicas=3, until=8, step_s=step_s, settings={"batch": "constant"}))
+    assert times_of(outcome, "2 of 3 replicas hold step 4, try 2") and not times_of(outcome, "try 3")
