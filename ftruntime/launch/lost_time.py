@@ -135,7 +135,8 @@ class LostTime:
                 self._opened_s, self._outage_s = now, 0.0
             return
         lost_before_s = sum(self.stalls.lost.values())
-        outage_s = self._outage_s if now < self._outage_until_s + RESUME_S else 0.0
+        resumed_s = max(0.0, now - self._outage_until_s)  # the ranks reconnect later than the launcher
+        outage_s = self._outage_s + resumed_s if self._outage_s and resumed_s < RESUME_S else 0.0
         if outage_s:
             self.stalls.held_up(outage_s)
         self.stalls.commit(now, head.end.contributors)
