@@ -287,7 +287,15 @@ class Effects:
     def _preempt(self, warned: Sequence[Process], killed: Sequence[Process], seconds: float) -> None:
         for process in warned:
             signals.send(process, signal.SIGTERM)
-        kernel.after(seconds, partial(self._cluster.kill, killed))
+        kernel.after(seconds, partial(self._end_notice, killed))
+
+    def _end_notice(self, killed: Sequence[Process]) -> None:
+        """Kill what is left. A launcher that has come since may have given work to such a node."""
+        nodes = [process for process in killed if process.status is None]
+        later = (rank for rank in self._cluster.living_ranks() if rank.process not in killed)
+        if victims := [rank for rank in later if rank.process.parent in nodes]:
+            self._judge.faults.charge(costs.LOST_HOST, {rank.replica for rank in victims}, victims=victims)
+        self._cluster.kill(killed)
 
     def _excuse_if_only_paused(self, warned: Collection[int]) -> None:
         """A replica in a pause is no backup of the others, and leaves at SIGTERM without a save."""

@@ -360,10 +360,10 @@ class Judge:
                 save.step == step and (save.exists or self.damaged) for save in witness.saves
             ):
                 self.report("last line", f"there is no checkpoint of step {step}: {found.string}")
-            elif step < witness.saved_step and not (
+            elif step < witness.usable_step and not (
                 witness.ordered or self.account.healed_s > kernel.now - 5
             ):
-                self.report("last line", f"step {witness.saved_step} is saved: {found.string}")
+                self.report("last line", f"step {witness.usable_step} is saved: {found.string}")
             elif (
                 found[1] and step < witness.newest.step and not (witness.ordered or witness.may_lose_steps())
             ):

@@ -114,6 +114,12 @@ class Witness:
         return max((save.step for save in self.saves if save.counts), default=0)
 
     @property
+    def usable_step(self) -> int:
+        """Like ``saved_step``, but without the checkpoints that the job has withdrawn."""
+        usable = (save for save in self.saves if save.counts and not self._is_given_up(save))
+        return max((save.step for save in usable), default=0)
+
+    @property
     def rolled_back_s(self) -> float:
         return self.rollbacks[-1][0] if self.rollbacks else 0.0
 
