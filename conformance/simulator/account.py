@@ -140,7 +140,10 @@ class Account:
         history, total_s = self._history, 0.0
         for charge in self.charges:
             cost = charge.cost
-            total_s += cost.stall_s * costs.scale(cost, history) + cost.stalls * charge.lasts_s
+            limit_s, silent_s = cost.stall_s * costs.scale(cost, history), charge.over_s - charge.at_s
+            if cost.is_silent and limit_s < silent_s < limit_s + history.step_s:
+                limit_s = silent_s  # it has woken before it was left out, and finishes its step
+            total_s += limit_s + cost.stalls * charge.lasts_s
             total_s += costs.catch_up_stall_s(history, self.has_taken_over)
             later = (one.cost for one in self.charges if charge.at_s < one.at_s < charge.over_s)
             if cost.is_silent and any(one.restarts or one is costs.PAUSE for one in later):

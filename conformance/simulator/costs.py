@@ -161,6 +161,7 @@ TOLERANCES: Final = f"""\
   take over the missing samples, as any job does where its data ends.
 - While the storage is down or slow, a step may wait for {SHARD_END_CALLS} calls for each shard that ends in
   it. A shard with a short last batch ends in the step that reads it, or in the next.
+- A silent replica that wakes before it is left out may finish its step, which adds at most one step.
 - A second fault that ends the round during a silent one adds {SECOND_FAULT_S:g} s to the stall.
 - Costs add up until all replicas have trained a step together. A replica that fails again by then, or within
   {STABLE_S:g} s, gets a backoff of up to {LONGEST_BACKOFF_S:g} s. It may be given up after {RETRIES} failures
