@@ -128,3 +128,12 @@ def test_a_raised_timeout_fails_no_long_step_and_keeps_the_goodput(simulator, ti
     outcome = check(simulator, job(replicas=2, step_s=90, until=4, settings={"timeouts": timeouts}))
     assert float(re.findall(r"goodput ([\d.]+)%", "\n".join(outcome.log))[-1]) > 98
     assert not times_of(outcome, "try 2")
+
+
+@pytest.mark.parametrize("target", [{"rank": [0, 0]}, {"rank": [0, 1]}, {"host": [0, 0]}], ids=str)
+@pytest.mark.parametrize("seconds", [3.1, 6.0])
+def test_a_brief_freeze_does_not_restart_the_clock_of_a_hang(simulator, target, seconds):
+    freeze = fault("pause", follows=True, at=48.9, duration=seconds, **target)
+    outcome = check(simulator, job(fault("hang", rank=[0, 0]), freeze, way="nodes", ranks=2, hosts=2))
+    (hang_s,), (ended_s,) = times_of(outcome, '"kind":"hang"'), times_of(outcome, "replica 0 failed")
+    assert ended_s - hang_s < 70 + seconds

@@ -319,9 +319,10 @@ class NodePool:
         if any(self._is_silent(part) and _alive(part) for part in parts):
             # Ranks that wait for a silent host are stalled, and could free their own hosts.
             heard = combined([part.vitals for part in parts if not self._is_silent(part)])
-            return (
-                heard._replace(site=0) if heard.condition is Condition.BUSY else Vitals(Condition.UNREACHABLE)
-            )
+            if heard.condition is not Condition.BUSY:
+                return Vitals(Condition.UNREACHABLE)
+            # A sum without the silent host's last count would pass for an advance.
+            return heard._replace(site=0, advances=sum(part.vitals.advances for part in parts))
         unchanged_s = min((part.unchanged_s for part in parts), default=0.0)
         return combined([part.vitals for part in parts])._replace(unchanged_s=unchanged_s)
 
