@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
@@ -26,6 +27,7 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 from ftruntime.train.loop._devices import GpuAllocator
 from ftruntime.train.model.accelerator import OnDevice
+from ftruntime.wire import Loop
 
 from .activations import Layer
 from .cases import run_cases, sum_as_several_replicas_do
@@ -99,6 +101,28 @@ def case_fsdp_with_ftar_takes_the_memory_of_plain_fsdp():
 
 def case_fsdp_with_nccl_takes_the_memory_of_plain_fsdp():
     compare_with_plain("nccl", is_sharded=True)
+
+
+def case_a_norm_thread_that_loses_its_core_keeps_no_sums_into_the_next_step():
+    call, may_run, are_free = Loop.call, threading.Semaphore(0), []
+
+    def call_and_lag(loop, act):
+        call(loop, act)
+        if are_free and threading.current_thread().name.startswith("ft-norm"):
+            may_run.acquire(timeout=60)
+
+    Loop.call = call_and_lag
+    os.environ["FTHSDP_SUMS"] = "nccl"
+    model, optimizer = build([3] * 2)
+    job = Trainer(model, optimizer, DataLoader(range(64)), config={"compare_every": 0})
+    for step in job.steps(3):
+        if are_free:
+            assert are_free[-1].wait(10)
+            may_run.release(1 if len(are_free) < 2 else 2)  # the last step has no successor
+        are_free += [] if step.warm_up else [job._work.grads.sums.is_free]
+        for _ in step:
+            step.backward(loss_of(model))
+    assert len(are_free) == 3
 
 
 def case_a_model_without_fsdp_takes_the_memory_of_the_plain_loop():

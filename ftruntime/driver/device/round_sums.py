@@ -206,7 +206,9 @@ class RoundSums:
         if self._memory.on_cpu and sum(map(len, opened.sums)) <= SMALL_BYTES:
             self._loop.soon(measured())
         else:
-            self._measuring = self._threads.norm(lambda: self._loop.call(measured()))
+            # The thread may lose its core when it wakes the loop, and must not hold the sums meanwhile (!).
+            once = [measured]
+            self._measuring = self._threads.norm(lambda: self._loop.call(once.pop()()))
 
     def _plain_norm(self, sums: Sequence[Any]) -> float:
         return self._memory.norm(sums, self._state.trainee.dtype)
