@@ -156,6 +156,12 @@ class Account:
         slow_s = sum(max(0.0, min(now, one.over_s) - max(self.committed_s, one.at_s)) for one in outages)
         return min(slow_s, len(self._ending_shards) * costs.SHARD_END_CALLS * costs.STORAGE_CALL_S)
 
+    def unseen_wait_s(self) -> float:
+        """Return for how long a step may have waited without any sign that a launcher could see."""
+        if self.has(costs.WAIT, costs.WAIT._replace(restarts=False)):
+            return math.inf
+        return costs.RECONNECT_S * self.has(costs.STORE_OUTAGE)  # which a reset connection is too
+
     def due_s(self) -> float:
         """Return the time by which all replicas must have trained a step again."""
         history, due_s = self._history, self.whole_s

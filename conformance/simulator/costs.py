@@ -176,8 +176,8 @@ TOLERANCES: Final = f"""\
   Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
   each launcher that was killed. It can be too low after the launcher was frozen. It begins with the first
-  launcher that starts the job. If the script waits in half of a launch's steps, those may count in
-  full."""
+  launcher that starts the job. If half of a launch's steps wait for the script or for a reconnection, that
+  wait may count as training."""
 
 
 def scale(cost: Cost, history: History) -> float:

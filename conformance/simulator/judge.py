@@ -154,7 +154,7 @@ class Judge:
                 len(trainers) / replicas,
                 is_first=not self.account.trainers,
                 is_slowed=self.account.has(costs.DELAY),
-                has_waited=self.account.has(costs.WAIT, costs.WAIT._replace(restarts=False)),
+                unseen_s=self.account.unseen_wait_s(),
             )
         finished = {rank.replica for rank in self._exports} if self.ends_twice else set()
         expected = {replica for replica in range(replicas) if self.faults.failures[replica] < costs.RETRIES}

@@ -53,7 +53,7 @@ class _Step(NamedTuple):
     number: int
     least_s: float
     most_s: float
-    waited_s: float  # beyond ``most_s``, by a wait of the script
+    waited_s: float  # beyond ``most_s``, by a wait that the launcher cannot see
     launch: int
 
 
@@ -69,14 +69,14 @@ class Goodput:
         self._launches = 0
 
     def committed(
-        self, now: float, step: int, share: float, is_first: bool, is_slowed: bool, has_waited: bool = False
+        self, now: float, step: int, share: float, is_first: bool, is_slowed: bool, unseen_s: float = 0.0
     ) -> None:
         """Note a step that a ``share`` of the replicas trained. A launch's first may count as its start, and
-        one that ``is_slowed`` by a link may count in full."""
+        one that ``is_slowed`` by a link may count in full, and of any other ``unseen_s`` of a wait."""
         longest_s = min(now - self._committed_s, math.inf if is_slowed else self._longest_step_s)
         self.rolled_back(step - 1)
         least_s = 0.0 if is_first else share * self._step_s
-        waited_s = share * (now - self._committed_s - longest_s) if has_waited else 0.0
+        waited_s = share * min(now - self._committed_s - longest_s, unseen_s)
         self._launches += is_first
         self._steps.append(_Step(step, least_s, share * longest_s, waited_s, self._launches))
         self._committed_s = now

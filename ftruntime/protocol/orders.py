@@ -602,7 +602,7 @@ class Orders:
         return max(seconds, found.measured_lateness_s(plan.ranges_by_replica()))
 
     def _all_continue(self, plan: Plan) -> bool:
-        """Whether all contributors of the retry ``plan`` keep their work, so that none begins the step anew."""
+        """Whether all contributors of the retry ``plan`` keep their work, and none begins anew."""
         config, tried = self._config, self._tried
         if tried is None or config.revision < 9 or config.gradient_retention == "none":
             return False

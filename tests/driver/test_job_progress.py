@@ -182,6 +182,14 @@ def test_the_next_launch_counts_the_last_save_and_a_go_back_in_between(tmp_path)
     assert totals.lost["between launches"] >= 200
 
 
+def test_the_time_in_which_ranks_reconnect_to_the_store_is_no_training(tmp_path):
+    account = LostTime(tmp_path, 0.0)
+    for step in range(3):  # each trains for 1 s, and commits 2 s after an outage of 4 s
+        account.lacked_store(7 * step + 1, 7 * step + 5)
+        account.see(at(step), at(step + 1), 7 * step + 7)
+    assert account.totals(21.0).useful_s == pytest.approx(3)
+
+
 def test_the_next_phase_of_a_script_is_no_rollback(tmp_path):
     account = LostTime(tmp_path, 0.0)
     for step in range(1, 11):
