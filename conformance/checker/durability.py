@@ -99,8 +99,10 @@ class Durability(Invariant):
             held = min(state[0] for state in states if state is not None)
             self._bad(f"{life} is live and holds step {held}, which this rollback gives up", e, head, life)
             return
+        # From a state that an earlier rollback has cut off, a replica cannot return to the steps before it.
+        cut_off = [state[0] for state in states if state and self.world.chain.find(state[1]) is None]
         for link in lost:
-            if life.key in (link.by, link.next) and life.since <= link.t:
+            if life.key in (link.by, link.next) and life.since <= link.t and link.step >= max([0, *cut_off]):
                 message = f"{life} is live and had every bucket of round {link.round} when it was committed"
                 self._bad(f"{message}; step {link.step} is given up", e, head, life)
                 return
