@@ -157,8 +157,8 @@ class Session:
         self._look(out)
 
     def unanswered(self, number: int, out: list[Effect]) -> None:
-        """Handle the timeout of store call ``number``. If it wrote the record, write the record again. If it
-        was a compare-and-set or a repeated read, read the store again."""
+        """Handle the timeout of store call ``number``. If it wrote the record or renewed the lease, repeat
+        that. If it was a compare-and-set or a repeated read, read the store again."""
         call = self.client.expired(number)
         if call is None or self.phase is Phase.GONE:
             return
@@ -166,9 +166,11 @@ class Session:
             self._put(out)
         elif call.purpose in ("cas", "again"):
             self._read_again(out)
+        elif call.purpose == "renew" and self._config.revision > 8 and not self.client.busy("renew"):
+            self.client.ask("renew", call.request, out)  # or it could lapse long after an outage has ended
 
     def renew(self, out: list[Effect]) -> None:
-        """Renew the lease, and set the timer for the next renewal. An unanswered one is not repeated."""
+        """Renew the lease, and set the timer for the next renewal."""
         if self.phase is Phase.GONE:
             return
         lease = self._config.timeouts.lease
