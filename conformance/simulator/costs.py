@@ -173,6 +173,7 @@ TOLERANCES: Final = f"""\
 - Seconds with a star also grow in proportion to a raised `timeouts.chunk` or `timeouts.round`.
 - A store that has died stays down while the launcher is.
 - A step's all-reduce and commit may take {STEP_SLACK_S:g} s, and {FTAR_POLLS_S:g} s more with simulated FTAR.
+  The store's syncs, some of which are drawn to take 80 ms, come on top.
   Clients reconnect to the store within {RECONNECT_S:g} s. A job ends within three saves and {END_S:g} s.
 - The reported goodput is true to {100 * GOODPUT_ERROR:g} points and one step, and to {UNCOUNTED_S:g} s for
   each launcher that was killed. It can be too low after the launcher was frozen. It begins with the first

@@ -84,6 +84,7 @@ class Judge:
         self._exports: dict[Rank, State] = {}
         self._mains: list[Rank] = []
         self._submitted_s = self._replaced_s = 0.0
+        self._disk_s = 0.0  # of all stores, up to the last commit
         self._old_commit: Commit | None = None
         self._unsaved_since = 0.0, 0  # a time, and the step then
         self._save_due_s = math.inf
@@ -158,7 +159,9 @@ class Judge:
             )
         finished = {rank.replica for rank in self._exports} if self.ends_twice else set()
         expected = {replica for replica in range(replicas) if self.faults.failures[replica] < costs.RETRIES}
-        self._timekeeper.committed(kernel.now, step, trainers, expected - finished)
+        disk_s = sum(one.disk_s for one in kernel.processes.values() if one.name == "store")
+        self._timekeeper.committed(kernel.now, step, trainers, expected - finished, disk_s - self._disk_s)
+        self._disk_s = disk_s
         if not self.account.charges and step > self.witness.highest_step:
             self.faults.failures.clear()
         self.steps += 1

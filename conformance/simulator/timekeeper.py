@@ -21,12 +21,15 @@ class Timekeeper:
         self._account = account
         self._report = report
 
-    def committed(self, now: float, step: int, trainers: Collection[int], expected: Collection[int]) -> None:
-        """Judge the commit of ``step``. The replicas that are ``expected`` have data and retries left."""
+    def committed(
+        self, now: float, step: int, trainers: Collection[int], expected: Collection[int], disk_s: float = 0.0
+    ) -> None:
+        """Judge the commit of ``step``, in which the store has waited ``disk_s`` for its disk. The replicas
+        that are ``expected`` have data and retries left."""
         account = self._account
         late_s = now - account.committed_s - self._history.step_s
         if account.has_quorum():
-            allowed_s = costs.step_s(self._history) + account.shard_end_s(now)
+            allowed_s = costs.step_s(self._history) + account.shard_end_s(now) + max(0.0, disk_s)
             account.stalled_s += max(0.0, now - account.committed_s - allowed_s)
             if account.stalled_s > account.stall_s():
                 bound = f"at most {account.stall_s():.1f} s in all are allowed"

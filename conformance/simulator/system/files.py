@@ -32,7 +32,9 @@ def _begin(operation: Operation, path: str) -> None:
     """Let an operation take its time and meet the present faults."""
     if operation in ("sync", "change", "delete"):
         kernel.on_call()
-        kernel.sleep(kernel.about(SYNC_S if operation == "sync" else CHANGE_S))
+        seconds = kernel.about(SYNC_S if operation == "sync" else CHANGE_S)
+        kernel.process.disk_s += seconds
+        kernel.sleep(seconds)
     for hazard in tuple(disk.hazards):
         hazard(operation, path)
 

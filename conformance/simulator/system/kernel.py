@@ -54,6 +54,7 @@ class Process:
         self.session: int = parent.session if parent else self.pid
         self.status: int | None = None
         self.cpu_s = 0.0
+        self.disk_s = 0.0  # that it has waited for a disk without faults
         self.tasks: list[Task] = []
         self.stops = 0  # SIGSTOPs without their SIGCONT
         self.holds_gil = False  # one of these stops stands for a call that waits with the interpreter's lock
