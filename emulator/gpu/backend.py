@@ -10,6 +10,8 @@ import torch
 
 from ._build import build_backend
 
+build = build_backend  # its released name
+
 FAILED, OUT_OF_MEMORY = -(2**63), 1 - 2**63
 _CALLBACK = ctypes.CFUNCTYPE(ctypes.c_int64, ctypes.c_int, *[ctypes.c_int64] * 3)
 
