@@ -1,5 +1,6 @@
 """What docs/torch-versions.md promises for every torch. ``.ci/oldest`` runs this file on the oldest ones."""
 
+import os
 import re
 import sys
 import tomllib
@@ -83,6 +84,7 @@ def test_a_command_that_needs_a_newer_torch_starts_nothing(tmp_path, monkeypatch
         monkeypatch.setattr(torch.version, "__version__", "2.10.0")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FTHSDP_TOKEN", "a secret of sixteen bytes")
+    monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)  # for torchrun
     (tmp_path / "plain.py").write_text("import torch")
     (tmp_path / "converted.py").write_text("from fthsdp import Trainer")
     result = CliRunner().invoke(main, line.split())
