@@ -161,8 +161,8 @@ class Work:
     not_finite:    the buckets in which a check found an infinity or a NaN
     discarded:     whether the gradients are only compared with others, so the pass must have no side effects
     repeated:      whether this is the discarded first of two passes
-    lent:          whether ``grads`` is cleared when the next work is requested, so that a script that still
-                   refers to this object keeps no memory
+    lent:          whether ``grads`` is cleared when the next work is requested, so that a script or a thread
+                   that still refers to this object keeps no memory
     scales:        if not None, the training loop may store here a factor by which a float32 bucket on a GPU
                    must still be multiplied. The bucket can then serve as ``param.grad`` at its usual scale
     attest:        if not None, the training loop must call it with a fingerprint of the pass (``Result``),
@@ -237,6 +237,11 @@ class Work:
         self._ready_after[bucket] = event
         self._report(self, bucket, event)
 
+    def _give_back(self) -> None:
+        """Drop each reference to the buckets, also those of the callbacks."""
+        self.grads, self.withdraw = [], None
+        self._release = self._report = lambda *unused: None
+
 
 class Order(NamedTuple):
     """A task for the training thread other than computing gradients. ``act`` runs once everything in
@@ -300,7 +305,7 @@ class Worker:
         replica compute together, and another may have begun it.
         """
         if self._last_work is not None and self._last_work.lent:
-            self._last_work.grads = []
+            self._last_work._give_back()
         self._last_work = None
         while True:
             item = self._inbox.get()

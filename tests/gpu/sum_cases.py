@@ -125,6 +125,18 @@ def case_a_norm_thread_that_loses_its_core_keeps_no_sums_into_the_next_step():
     assert len(are_free) == 3
 
 
+def case_a_thread_that_still_refers_to_a_finished_work_keeps_no_gradients():
+    finished, held = gradients.Gradients._bucket_finished, []
+
+    def finish_and_hold(self, callbacks, buckets, work, *rest):
+        held.append(work)  # as the thread that times it does, if it gets no core
+        finished(self, callbacks, buckets, work, *rest)
+
+    gradients.Gradients._bucket_finished = finish_and_hold
+    warm_up, steps = job_peaks([3] * 2)
+    assert held and steps[0] <= warm_up[0] + 0.1, (warm_up, steps)
+
+
 def case_a_model_without_fsdp_takes_the_memory_of_the_plain_loop():
     compare_with_plain("ftar", is_sharded=False)
 
