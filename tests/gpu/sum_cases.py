@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import threading
+import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 
@@ -63,7 +64,11 @@ def plain_peaks(factors, is_sharded, accumulation):
         optimizer.step()
         optimizer.zero_grad()
     del model, optimizer
-    gc.collect()
+    until_s = time.monotonic() + 60
+    while torch.cuda.memory_allocated():  # on a busy host, the first collection can miss the model
+        assert time.monotonic() < until_s
+        gc.collect()
+        time.sleep(0.01)
     torch.cuda.empty_cache()
     return take_peaks(len(factors))
 
