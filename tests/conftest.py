@@ -18,6 +18,7 @@ from hypothesis.internal.conjecture import providers
 from conformance.options import OPTIONS, given
 from tests import gate
 from tests.order import CpuRecorder, dealt, recorded
+from tests.processes import EARLY
 
 # Before anything imports Triton, as torch may: its own library is made for the interpreter, or it is not.
 GIVEN_VARIABLES = {name: os.environ.get(name) for name in ("TRITON_INTERPRET", "CUDA_VISIBLE_DEVICES")}
@@ -123,6 +124,16 @@ def kept_ranks():
     yield
     for name in unset:
         os.environ.pop(name, None)
+
+
+@pytest.fixture(autouse=True)
+def kept_early_variables():
+    """A command that runs in this process may change one, and no later test could then fork its commands."""
+    before = {name: value for name, value in os.environ.items() if name.startswith(EARLY)}
+    yield
+    for name in [name for name in os.environ if name.startswith(EARLY) and name not in before]:
+        del os.environ[name]
+    os.environ.update(before)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -28,12 +28,10 @@ from ftruntime.launch.ranks.fork_server import Fork, ForkServer
 from ftruntime.launch.ranks.program import home_of, run_main
 from ftruntime.launch.ranks.warm_generators import noting_generators
 from ftruntime.launch.ranks.warm_server import ROOM, _show_in_proc
-from tests.processes import FTHSDP, ROOT
+from tests.processes import EARLY, FTHSDP, ROOT
 
 WITH_RANKS = (["-m", "fthsdp", "launch"], ["-m", "fthsdp", "node"], ["-m", "ftruntime.launch"])
 WITH_OWN_SERVERS = tuple(["-m", "fthsdp", name] for name in ("run", "rehearse", "crashtest"))
-# Variables with these prefixes act when a process starts or imports torch, which a fork does not repeat.
-EARLY = ("PYTHON", "LD_", "OMP_", "TORCH_", "CUDA_", "FTHSDP_COMPILED", "FTHSDP_HOOK", "FTHSDP_PRELOAD")
 # A fork keeps its server's hash seed. Two servers take turns, so that a restart gets another order of sets.
 SERVERS = 2
 ROOM_BYTES = 32_768  # for the variables that a fork shows in /proc, where ``Processes.rank`` looks

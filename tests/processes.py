@@ -17,6 +17,8 @@ from emulator.workers.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[1]
 FTHSDP = [sys.executable, "-c", "from fthsdp.cli import main; main()"]
+# Variables with these prefixes act when a process starts or imports torch, which a fork does not repeat.
+EARLY = ("PYTHON", "LD_", "OMP_", "TORCH_", "CUDA_", "FTHSDP_COMPILED", "FTHSDP_HOOK", "FTHSDP_PRELOAD")
 
 
 def free_port_pair():
