@@ -150,8 +150,10 @@ def test_the_status_of_a_stored_job_keeps_its_step_rollback_and_lost_time(releas
     now = json.loads(CliRunner().invoke(main, ["status", "--json", str(folder / "run")]).stdout)
     then = REPORTED[release][kind]["status"]
     assert then.keys() <= now.keys()
-    for key in ("step", "lineage", "rollback", "update", "lost_seconds", "goodput"):
+    for key in ("step", "lineage", "rollback", "update", "lost_seconds"):
         assert now.get(key) == then.get(key), key
+    # From Python 3.12 on, ``sum`` rounds otherwise.
+    assert now.get("goodput") == pytest.approx(then.get("goodput"), abs=1e-15)
 
 
 def test_job_notes_are_read_with_all_their_values_and_keep_a_format_from_3_on(release, stored, tmp_path):
