@@ -240,7 +240,8 @@ class Work:
     def _give_back(self) -> None:
         """Drop each reference to the buckets, also those of the callbacks."""
         self.grads, self.withdraw = [], None
-        self._release = self._report = lambda *unused: None
+        self._release = lambda: None
+        self._report = lambda work, bucket, event: None
 
 
 class Order(NamedTuple):
