@@ -118,20 +118,17 @@ def pytest_runtest_protocol(item):
 
 
 @pytest.fixture(autouse=True)
-def kept_ranks():
-    """A Trainer in a fake process group sets these variables, which later tests take for torchrun's."""
-    unset = {"RANK", "WORLD_SIZE", "LOCAL_RANK"} - os.environ.keys()
-    yield
-    for name in unset:
-        os.environ.pop(name, None)
+def kept_variables():
+    """A Trainer in a fake process group sets the rank's variables, which later tests take for torchrun's.
+    A command in this process may change an ``EARLY`` one, and no later test could then fork its commands."""
 
+    def current():
+        ranks = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
+        return {name: os.environ[name] for name in os.environ if name in ranks or name.startswith(EARLY)}
 
-@pytest.fixture(autouse=True)
-def kept_early_variables():
-    """A command that runs in this process may change one, and no later test could then fork its commands."""
-    before = {name: value for name, value in os.environ.items() if name.startswith(EARLY)}
+    before = current()
     yield
-    for name in [name for name in os.environ if name.startswith(EARLY) and name not in before]:
+    for name in current().keys() - before.keys():
         del os.environ[name]
     os.environ.update(before)
 
