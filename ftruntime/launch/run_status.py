@@ -10,12 +10,14 @@ from typing import Any, Final
 
 import msgspec
 
+from ftruntime._failure_causes import FailureCause, JobFailure
 from ftruntime.checkpoints.catalogue import RECORDED
 from ftruntime.observe import Report
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.report import JOB, STOPPED
 from ftruntime.observe.status import DOWN, goodput, status
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.record import Stance
 from ftruntime.protocol.store import View
 from ftruntime.stores import DamagedLog, at_rest
 from ftruntime.stores.claim import is_claimed
@@ -129,11 +131,27 @@ def _notice_silence(found: dict[str, Any]) -> None:
 def _how_it_ended(view: View, reports: Iterable[Report]) -> str:
     """Classify a job that no longer runs: "stopped" if it saved its state when asked to terminate, "ended" if
     all its replicas exited successfully, and otherwise "dead"."""
-    head = view.head
-    left = head is not None and any(one.leaving and head.current(one.member) for one in view.records)
-    if head is not None and left and head.stored(head.end.lineage):
+    failures = next((report.records for report in reports if report.source == JOB), ())
+    if _has_saved_on_notice(view, failures[-1] if failures else None):
         return "stopped"
     if any(report.phase == STOPPED for report in reports):
         return "stopped"
     lives = {report.phase for report in reports if report.source == "launcher"}
     return "ended" if lives == {"done"} else DEAD
+
+
+def _has_saved_on_notice(view: View, last: JobFailure | None) -> bool:
+    """Whether the job has saved its newest step and left on a signal from outside. ``last`` is its newest
+    failure."""
+    head = view.head
+    if head is None or not head.stored(head.end.lineage):
+        return False
+    # A launcher that cannot go on without a replica gives notice to the others itself.
+    if last is not None and last.outcome == "given_up":
+        is_started_again = head.latest(last.replica) > last.restart + 1
+        if last.step >= head.end.step and not is_started_again:
+            return False
+    # The launcher writes a leaving record for every absent replica, whatever has ended it.
+    is_preempted = last is not None and last.code == FailureCause.PREEMPTED
+    own = (one for one in view.records if is_preempted or one.stance is not Stance.GONE)
+    return any(one.leaving and head.current(one.member) for one in own)
