@@ -59,6 +59,11 @@ dist.destroy_process_group()
 only_old = pytest.mark.skipif(not is_torch_old(), reason="needs a torch before 2.11: .ci/oldest")
 
 
+@pytest.fixture(autouse=True)
+def torchrun_on_the_path(monkeypatch):
+    monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)
+
+
 def script_of(guide):
     return re.search(r"```python\n(.*?)```", (ROOT / "docs/guides" / guide).read_text(), re.S)[1]
 
@@ -84,7 +89,6 @@ def test_a_command_that_needs_a_newer_torch_starts_nothing(tmp_path, monkeypatch
         monkeypatch.setattr(torch.version, "__version__", "2.10.0")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FTHSDP_TOKEN", "a secret of sixteen bytes")
-    monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)  # for torchrun
     (tmp_path / "plain.py").write_text("import torch")
     (tmp_path / "converted.py").write_text("from fthsdp import Trainer")
     result = CliRunner().invoke(main, line.split())
