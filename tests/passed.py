@@ -1,6 +1,7 @@
 """A plugin of pytest by which ``.ci/full`` resumes within a part: ``-p tests.passed --outcomes=FILE``.
 
 It appends a line to the file for each test that passes or fails, and does not run those that have passed.
+A test that has failed stays failed, unless that was a timeout.
 """
 
 from __future__ import annotations
@@ -8,6 +9,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+
+from tests.timeouts import has_timed_out, pytest_runtest_makereport  # noqa: F401 (a hook)
 
 EARLIER = "passed earlier"
 
@@ -32,6 +35,9 @@ class Outcomes:
     def pytest_runtest_setup(self, item):
         if f"passed {item.nodeid}" in self.earlier:
             pytest.skip(EARLIER)
+        if f"failed {item.nodeid}" in self.earlier:
+            remedy = f"if the machine was the cause, delete its line from {self.file}"
+            pytest.fail(f"it has failed earlier at this commit; {remedy}", pytrace=False)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_report_teststatus(self, report):
@@ -44,7 +50,7 @@ class Outcomes:
             return
         if report.failed:
             self.failed.add(report.nodeid)
-            self.append(f"failed {report.nodeid}")
+            self.append(f"{'timed out' if has_timed_out(report) else 'failed'} {report.nodeid}")
         elif report.when == "call" and report.passed:
             self.called.add(report.nodeid)
         elif report.when == "teardown" and report.nodeid in self.called and report.nodeid not in self.failed:

@@ -12,32 +12,122 @@ import pytest
 ROOT = Path(__file__).parents[1]
 ONLY_XDIST = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}
 PLANTED = """
-import pathlib, pytest
+import pathlib, subprocess, time, pytest
+from tests.processes import Processes
+from tests.timeouts import unless_starved
+
+def waits(request):
+    job = Processes(pathlib.Path("job"))
+    job.patience_s, job.diagnosis = 0, str
+    job.until(bool)
+
+def runs_a_command(request):
+    subprocess.run(["sleep", "60"], timeout=0.01)
+
+def exceeds_the_limit_of_pytest(request):
+    time.sleep(60)
+
+def counts_restarts(request):
+    with unless_starved():
+        assert 2 == 1
+
+def is_wrong(request):
+    assert [1, 2] == [1, 1]
+
+def finds_that_the_job_has_ended(request):
+    job = Processes(pathlib.Path("job"))
+    job.diagnosis = str
+    job.runs_until(bool)
+
+def is_wrong_within_a_wait(request):
+    Processes(pathlib.Path("job")).until(lambda: is_wrong(request))
+
+def is_wrong_and_then_waits(request):
+    try:
+        is_wrong(request)
+    finally:
+        waits(request)
+
+def waits_and_has_raced(request):
+    request.addfinalizer(lambda: pytest.fail("mock GPUs have found races"))
+    waits(request)
 
 {mark}
-def test_planted():
-    with open("runs", "a") as runs:
+@pytest.mark.parametrize("how", [pytest.param(exceeds_the_limit_of_pytest, marks=pytest.mark.timeout(2))
+    if how is exceeds_the_limit_of_pytest else how for how in ({hows},)])
+def test_planted(how, request):
+    with open(how.__name__, "a") as runs:
         runs.write("x")
-    assert len(pathlib.Path("runs").read_text()) > {failures}
+    if len(pathlib.Path(how.__name__).read_text()) <= {failures}:
+        how(request)
 """
+TIMEOUTS = ["waits", "runs_a_command", "exceeds_the_limit_of_pytest", "counts_restarts"]
+OTHER_FAILURES = [
+    "is_wrong",
+    "finds_that_the_job_has_ended",
+    "is_wrong_within_a_wait",
+    "is_wrong_and_then_waits",
+    "waits_and_has_raced",
+]
+REAL_TIME = "@pytest.mark.real_time"
+PYTEST = [sys.executable, "-m", "pytest"]
+
+
+def run_planted(folder, command, hows, mark=REAL_TIME, failures=1):
+    """Run tests that fail in the ways ``hows``. Return the ended process, and how often each has run."""
+    shutil.copytree(ROOT / ".ci", folder / ".ci")
+    (folder / ".venv").symlink_to(sys.prefix)
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers =\n real_time\n slow\n")
+    (folder / "test_planted.py").write_text(PLANTED.format(mark=mark, hows=",".join(hows), failures=failures))
+    plugins = {"PYTEST_PLUGINS": "xdist.plugin,pytest_timeout", "PYTHONPATH": str(ROOT)}
+    done = subprocess.run(
+        command, cwd=folder, env=os.environ | ONLY_XDIST | plugins, capture_output=True, text=True
+    )
+    print(done.stdout, done.stderr)
+    return done, [len((folder / how).read_text()) for how in hows]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("mark", "failures", "passes"),
-    [("@pytest.mark.real_time", 1, True), ("@pytest.mark.real_time", 2, False), ("", 1, False)],
-    ids=["marked, fails once", "marked, fails again", "not marked"],
+    ("mark", "hows", "failures", "runs", "passes"),
+    [
+        (REAL_TIME, TIMEOUTS, 1, 2, True),
+        (REAL_TIME, ["waits"], 2, 2, False),
+        (REAL_TIME, ["waits", "is_wrong"], 1, 1, False),
+        ("", ["waits"], 1, 1, False),
+    ],
+    ids=["marked, fails once", "marked, fails again", "marked, wrong", "not marked"],
 )
-def test_only_a_test_of_real_timeouts_may_pass_at_its_second_run(tmp_path, mark, failures, passes):
-    script = shutil.copytree(ROOT / ".ci", tmp_path / ".ci") / "tests"
-    (tmp_path / ".venv").symlink_to(sys.prefix)
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n real_time\n slow\n")
-    (tmp_path / "test_planted.py").write_text(PLANTED.format(mark=mark, failures=failures))
-    environment = os.environ | ONLY_XDIST | {"TOX_ENV_DIR": str(tmp_path / "tox")}
-    done = subprocess.run([script, "not slow"], env=environment, capture_output=True, text=True, check=False)
-    assert (done.returncode == 0) == passes, done.stdout + done.stderr
-    assert ("\ntest_planted.py::test_planted\n" in done.stdout) == passes
-    assert (tmp_path / "runs").read_text() == ("xx" if mark else "x")
+def test_only_a_test_of_real_timeouts_may_pass_at_its_second_run(
+    tmp_path, mark, hows, failures, runs, passes
+):
+    done, counts = run_planted(tmp_path, [".ci/tests", "not slow"], hows, mark, failures)
+    assert (done.returncode == 0, counts) == (passes, [runs] * len(hows))
+    assert ("\ntest_planted.py::test_planted[waits]\n" in done.stdout) == passes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["waits", *OTHER_FAILURES])
+def test_no_failure_but_a_timeout_gets_a_second_run(tmp_path, how):
+    done, counts = run_planted(tmp_path, [".ci/real-time", "0", *PYTEST], [how])
+    assert (done.returncode, counts) == ((0, [2]) if how == "waits" else (1, [1]))
+
+
+def test_only_one_script_runs_failed_tests_again():
+    scripts = [*(ROOT / ".ci").iterdir(), ROOT / "tox.ini", ROOT / ".github/workflows/ci.yml"]
+    assert [one.name for one in scripts if re.search("--last-failed|--lf", one.read_text())] == ["real-time"]
+
+
+def test_a_nightly_search_draws_a_seed_and_prints_it_unless_one_is_given():
+    def seeds(*given):
+        output = subprocess.check_output([ROOT / ".ci/with-seed", "echo", *given], text=True)
+        return re.findall(r"--seed[ =](\d+)", output)
+
+    (printed, used), (other, _) = seeds(), seeds()
+    assert printed == used != other
+    assert seeds("--seed", "7") == seeds("--seed=7") == ["7", "7"]
+    searches = re.findall(r"commands = (\S+) .*(?:fuzz|tests.campaign)", (ROOT / "tox.ini").read_text())
+    assert searches == [".ci/with-seed"] * 2
 
 
 @pytest.mark.slow
@@ -62,7 +152,7 @@ def test_the_workflow_runs_every_part_nightly():
 
 # A part that notes its run, and then does what the test has put into ``out/PART``.
 STEERED_TOX = """#!/bin/sh
-[ $1 = run ] || exec printf '%s\\n' lint quick package slow surveys cuda newest
+[ $1 = run ] || exec printf '%s\\n' lint quick package slow surveys cuda newest simulator
 echo $3 >>out/runs
 [ ! -e out/$3 ] || . out/$3
 """
@@ -78,11 +168,13 @@ def name(request):
     yield request.param
     assert request.param != "teardown" or os.path.exists("out/mended")
 
-NAMES = ["sound", "call", "teardown", pytest.param("survey", marks=pytest.mark.nightly)]
+NAMES = ["sound", "call", "teardown", "timeout", pytest.param("survey", marks=pytest.mark.nightly)]
 
 @pytest.mark.parametrize("name", NAMES, indirect=True)
 def test_it(name):
     assert name != "call" or os.path.exists("out/mended")
+    if name == "timeout" and not os.path.exists("out/mended"):
+        raise TimeoutError
 """
 
 
@@ -97,7 +189,7 @@ def clone(tmp_path):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     for folder in ("tests/planted", "out"):
         (tmp_path / folder).mkdir(parents=True)
-    for name in ("tox.ini", "tests/passed.py"):
+    for name in ("tox.ini", "tests/passed.py", "tests/timeouts.py"):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / ".ci/install").write_text("#!/bin/sh\n")
     (tmp_path / ".gitignore").write_text(".venv\n.tox\n__pycache__\nout\n")
@@ -161,10 +253,16 @@ def test_a_part_during_which_the_tree_has_changed_is_not_remembered(steered):
 
 
 @pytest.mark.slow
-def test_the_slow_part_resumes_test_by_test_and_names_earlier_failures(clone):
+def test_the_slow_part_resumes_test_by_test_and_repeats_only_timeouts(clone):
     (clone / ".venv").symlink_to(sys.prefix)
-    assert sorted(full(clone, "slow", status=1)[0]) == ["call", "sound", "teardown"]
+    assert sorted(full(clone, "slow", status=1)[0]) == ["call", "sound", "teardown", "timeout"]
     (clone / "out/mended").touch()
-    ran, output = full(clone, "slow")
-    assert sorted(ran) == ["call", "teardown"] and "1 passed earlier" in output
+    ran, output = full(clone, "slow", status=1)
+    assert ran == ["timeout"] and "1 passed earlier" in output
     assert re.findall(r"has failed in a run: .*\[(\w+)\]", output) == ["call", "teardown"]
+    assert re.findall(r"has timed out in a run: .*\[(\w+)\]", output) == ["timeout"]
+
+
+def test_a_search_that_has_failed_does_not_pass_with_another_seed(steered):
+    (steered / "out/simulator").write_text("rm out/simulator; exit 1")
+    assert [full(steered, "simulator", status=1)[0] for _ in range(2)] == [["simulator"], []]

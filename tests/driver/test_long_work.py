@@ -6,6 +6,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from tests.processes import Processes
+from tests.timeouts import unless_starved
 
 from . import long_work
 
@@ -39,8 +40,9 @@ def test_long_work_completes_and_restarts_only_if_it_shows_no_advance_and_is_sav
         job.fthsdp("launch", *options, "--", long_work.__file__, *kind.split("+"))
         assert job.statuses() == [0], job.output
         result = json.loads((tmp_path / "result.json").read_text())
-        assert result["restarts"] == RESTARTS[kind] and "rolls back" not in job.output, job.output
         assert result["weights"] == pytest.approx(plain_weights())
+        with unless_starved():
+            assert result["restarts"] == RESTARTS[kind] and "rolls back" not in job.output, job.output
 
 
 @pytest.mark.real_time

@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from fthsdp.cli import main
+from tests.timeouts import unless_starved
 
 from .jobs import ARGUMENTS, STEPS, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
 
@@ -26,18 +27,6 @@ def test_a_job_trains_as_its_stock_run_through_faults(name, replicas, tmp_path, 
         job.finish()
     print(costs)
 
-    only_the_first, everyone = [1, 0][:replicas], [1, 1][:replicas]  # the restarts of each replica
-    assert costs["stall"].lost_steps == 0
-    assert costs["hang"] == (0, only_the_first)
-    assert costs["requeue"] == (0, everyone)
-    assert costs["kill"].restarts == only_the_first
-    # A kill loses steps only without another replica, and only unsaved ones.
-    restored = [end for start, end in job.rollbacks if end < start]
-    assert restored == ([job.requeued_at] if replicas == 1 else [])
-
-    if name in ("pretraining", "finetuning"):  # which have no FSDP
-        assert len(set((job.folder / "early").read_text().split())) > STEPS // 2
-
     rows = rows_by_step(stock)
     assert sorted(rows) == list(range(STEPS))
     assert rows_by_step(job.folder) == rows
@@ -45,3 +34,15 @@ def test_a_job_trains_as_its_stock_run_through_faults(name, replicas, tmp_path, 
 
     guarantees = CliRunner().invoke(main, ["check", str(job.folder / "run")])
     assert guarantees.exit_code == 0, guarantees.output
+
+    only_the_first, everyone = [1, 0][:replicas], [1, 1][:replicas]  # the restarts of each replica
+    with unless_starved():
+        restarts = [costs[fault].restarts for fault in ("hang", "requeue", "kill")]
+        assert restarts == [only_the_first, everyone, only_the_first]
+    assert [costs[fault].lost_steps for fault in ("stall", "hang", "requeue")] == [0, 0, 0]
+    # A kill loses steps only without another replica, and only unsaved ones.
+    restored = [end for start, end in job.rollbacks if end < start]
+    assert restored == ([job.requeued_at] if replicas == 1 else [])
+
+    if name in ("pretraining", "finetuning"):  # which have no FSDP
+        assert len(set((job.folder / "early").read_text().split())) > STEPS // 2

@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from tests.processes import Processes
+from tests.timeouts import unless_starved
 
 from .jobs import ARGUMENTS, HERE, OFFLINE, RANKS, STEPS, rows_by_step
 
@@ -43,4 +44,5 @@ def test_the_warnings_of_a_healthy_job_and_the_imports_of_its_restart(name, tmp_
     print(f"a restarted rank imports {len(imports)} modules")
     assert len(imports) <= MOST_IMPORTS[name], sorted(imports)
     assert "preload" not in healthy and "imports it itself" not in healthy, healthy
-    assert re.findall(r"(?:WARNING|ERROR) \[fthsdp.*?\] ([^,\n]*)", healthy) == WARNINGS.get(name, [])
+    with unless_starved():
+        assert re.findall(r"(?:WARNING|ERROR) \[fthsdp.*?\] ([^,\n]*)", healthy) == WARNINGS.get(name, [])
