@@ -23,7 +23,8 @@ def draw_coincidence(r: Random, history: History) -> History:
     history = replace(history, save_s=min(history.save_s, 5.0), start_s=0.0, compile_s=0.0)
     history = replace(history, fetch_s=0.0, replay_s=0.0)
     can_share_state = history.script == "trainer" and launch.replicas > 1
-    return r.choice((*_ANY_JOB, *[_writer_loses_the_storage] * (4 * can_share_state)))(r, history)
+    with_peers = [_writer_loses_the_storage, _hang_follows_a_pause] * (4 * can_share_state)
+    return r.choice((*_ANY_JOB, *with_peers))(r, history)
 
 
 def _fault(kind: str, follows: bool = False, **fields: Any) -> Injection:
@@ -73,6 +74,20 @@ def _writer_loses_the_storage(r: Random, history: History) -> History:
     replica = r.randrange(history.launches[0].replicas)
     onset: dict[str, Any] = {"at": round(r.uniform(2.5, 2 + save_s), 2), "replica": replica}
     return _with(replace(history, save_s=save_s), _fault("checkpoint_unreadable", **onset, duration=save_s))
+
+
+def _hang_follows_a_pause(r: Random, history: History) -> History:
+    """A replica on GPUs hangs in the rest of the step in which it has evaluated."""
+    replica = r.randrange(history.launches[0].replicas)
+    step_s, seconds = spread(r, 3, 8), spread(r, 30, 90)
+    pause = _fault(
+        "evaluation", point="compute.launch", step=r.randint(3, 5), replica=replica, duration=seconds
+    )
+    hang = _fault("hang", True, at=round(3 * step_s, 2), rank=(replica, 0))
+    habits = tuple(dict.fromkeys((*history.habits, "late_buffers")))
+    # The others train on until the replica is overdue.
+    until = 15 + round((seconds + 100) / step_s)
+    return _with(replace(history, habits=habits, step_s=step_s), pause, hang, until=until)
 
 
 _ANY_JOB: Final = (_hang_is_interrupted, _hang_is_interrupted, _store_keeps_failing, _goes_back_during_a_save)

@@ -151,8 +151,9 @@ NOTES: Final = f"""\
   for a shorter freeze.
 - Where a shard of an iterable dataset ends, a step waits for a few storage calls, each for at most \
 {STORAGE_CALL_S:g} s.
-- A hang is *outside the measured steps* if it comes during a start, its first step or a pause, or after the
-  loop. So is one in the retry after a hang, or at a [line where stalls recur](operate.md#waits-and-hangs)."""
+- A hang is *outside the measured steps* if it comes during a start or its first step, or after the loop.
+  So is one in the retry after a hang, or at a [line where stalls recur](operate.md#waits-and-hangs).
+  Inside `job.pause()`, only a freeze is ended."""
 
 TOLERANCES: Final = f"""\
 - Once its recovery begins, a replica trains again within its script's start, {WARM_UP_STEPS} warm-up steps,
@@ -167,7 +168,7 @@ TOLERANCES: Final = f"""\
   {STABLE_S:g} s, gets a backoff of up to {LONGEST_BACKOFF_S:g} s. It may be given up after {RETRIES} failures
   that the job has not got past, and a start after {GIVE_UP_S:g} s without hosts or a store.
 - Each further hang outside the measured steps doubles the bound. A job's stalls after its first
-  {WAIT_RESTARTS} count as such. Within `job.pause()` only a freeze is ended.
+  {WAIT_RESTARTS} count as such, and so does a freeze in a pause.
 - Without `fthsdp launch`, nothing ends a freeze, only torchrun ends a start that has lost a rank, and a wait
   with the GIL at one of several ranks may lose the unsaved steps.
 - Seconds with a star also grow in proportion to a raised `timeouts.chunk` or `timeouts.round`.

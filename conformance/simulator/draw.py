@@ -220,7 +220,7 @@ def _with_overlap(history: History) -> History:
     if history.script != "trainer" or drawn < 0.2:
         return history
     more: tuple[Habit, ...] = ("overlap",) if drawn < 0.6 else ("overlap", "second_pass")
-    rare: tuple[Habit, ...] = ("scarce_memory", "late_metric", "scaler")
+    rare: tuple[Habit, ...] = ("scarce_memory", "late_metric", "scaler", "late_buffers")
     return replace(history, habits=(*history.habits, *more, *(one for one in rare if r.random() < 0.35)))
 
 

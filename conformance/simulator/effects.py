@@ -119,7 +119,9 @@ class Effects:
         if cost is not costs.FREEZE and seconds > costs.SPARED_WAIT_S:
             self._judge.long_stalls += 1
             is_repeated |= self._judge.long_stalls > costs.WAIT_RESTARTS
-        is_timed = all(rank.steps_begun > 1 and not (rank.has_left_loop or rank.is_paused) for rank in ranks)
+        is_timed = all(rank.steps_begun > 1 and not rank.has_left_loop for rank in ranks)
+        # A script meets a hang only in its next computation, and so after the pause.
+        is_timed &= not (cost is costs.FREEZE and any(rank.is_paused for rank in ranks))
         self._faults.charge(cost, [replica], victims=ranks, over_after_s=seconds)
         if (is_repeated or not is_timed) and seconds > cost.wait_s:
             charge = self._faults.charge(costs.UNTIMED_HANG, [replica], victims=ranks, over_after_s=seconds)

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from faultinject.vocabulary.kinds import AnyFault, JobFault
 
-FORMAT: Final = 4
+FORMAT: Final = 5
 
 Script = Literal["driver", "trainer"]
 Way = Literal["launcher", "nodes", "alone"]
@@ -25,6 +25,7 @@ Habit = Literal[
     "second_pass",
     "scarce_memory",
     "late_metric",
+    "late_buffers",
     "scaler",
     "accumulation",
     "epochs",

@@ -106,6 +106,8 @@ class Watchdog:
 
     least:     returns the lowest condition that the heartbeat reports
     is_debugged:  a rank of the replica is at a debugger's prompt, and any thread may wait for that rank
+    is_seeking:   the training thread seeks in its data, which may take any time. The heartbeat then shows an
+               advance, so a launcher ends only a rank that freezes, and ``limit_s`` a seek that is stuck
     step_s:    the usual duration of a step, with which the default limit grows
     stalled:   is called whenever the launcher finds that the replica seems to hang. It gets whether that is
                the first time in this stall, and must not block
@@ -131,7 +133,7 @@ class Watchdog:
         self._round_s = round_s
         self._least = least
         self.step_s = 0.0
-        self.is_debugged = False
+        self.is_debugged = self.is_seeking = False
         self.is_cut_off: Callable[[], bool] = bool  # for the heartbeat
         self._slot: Slot | None = None
         self._beats = self._advances = 0
@@ -238,6 +240,7 @@ class Watchdog:
                 if not probe.pending:
                     probe.pending = True
                     probe.submit(probe.answer)
+            self._advances += self.is_seeking and not self.busy_s_of("control")
             self._beat()
             return self._slot is not None and self._slot.take_stop()
 

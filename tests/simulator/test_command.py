@@ -44,7 +44,7 @@ def test_ctrl_c_keeps_the_failures_so_far_and_their_files_replay(tmp_path, monke
 @pytest.mark.parametrize(
     ("old", "new", "line"),
     [
-        ('"format": 4', '"format": 5', "format 5"),
+        ('"format": 5', '"format": 6', "format 6"),
         ('"habits": []', '"habits": ["dropout"]', 'needs "script": "trainer"'),
         ('"settings": {}', '"settings": {"ftar": {"sums": "nccl"}}', "write ring or ftar"),
         ('"crash"', '"nan_gradient"', "nan_gradient is not simulated here"),

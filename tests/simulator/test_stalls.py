@@ -137,3 +137,25 @@ def test_a_brief_freeze_does_not_restart_the_clock_of_a_hang(simulator, target, 
     outcome = check(simulator, job(fault("hang", rank=[0, 0]), freeze, way="nodes", ranks=2, hosts=2))
     (hang_s,), (ended_s,) = times_of(outcome, '"kind":"hang"'), times_of(outcome, "replica 0 failed")
     assert ended_s - hang_s < 70 + seconds
+
+
+ON_GPUS = {
+    "script": "trainer",
+    "habits": ["late_buffers"],
+    "replicas": 2,
+    "step_s": 8,
+    "settings": AS_ON_GPUS,
+}
+
+
+def evaluation(seconds, replica):
+    return fault("evaluation", replica=replica, duration=seconds)
+
+
+@pytest.mark.parametrize("replicas", [[1], [0, 1]], ids=["beside a survivor", "at all replicas"])
+def test_a_long_evaluation_is_spared_and_a_hang_after_it_ends_like_any_other(simulator, replicas):
+    pauses = [evaluation(100, replica) for replica in replicas]
+    hangs = [fault("hang", follows=True, at=20.0 / len(replicas), rank=[one, 0]) for one in replicas]
+    outcome = check(simulator, job(*pauses, *hangs, until=32 if replicas == [1] else 8, **ON_GPUS))
+    after_pause_s = times_of(outcome, RESTART)[0] - times_of(outcome, " fault ")[0] - 100
+    assert 60 < after_pause_s < 100 and restarted(outcome) == {*replicas} and not times_of(outcome, ROLLBACK)

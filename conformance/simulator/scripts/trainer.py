@@ -12,6 +12,7 @@ The history's ``habits`` add to the script:
     second_pass   from some steps on, each microbatch has one more backward pass, which withdraws buckets
     scarce_memory each rank draws anew how many buckets fit beside its backward pass, as on a full GPU
     late_metric   from some step on, ``no_grad`` follows the pass, for which the first rank frees its buckets
+    late_buffers  a replica that has paused rejoins the job only after that step's body, as on GPUs
     scaler        a GradScaler, under which some samples overflow at the one rank that trains them
     epochs        three epochs of the map-style data
     stream        iterable data over many epochs; with ``shards`` the script splits it
@@ -242,6 +243,7 @@ def main(probe: Probe) -> None:
     for step in job.steps(probe.until):
         if not step.warm_up:
             probe.begin_step(step.number, model.values())
+            job._process._has_sum_blocks = "late_buffers" in habits and job.me.replicas > 1
             is_due = "evaluation" in habits and step.number and step.due(EVALUATE_EVERY)
             if is_due or (probe.rank.evaluation_s and step.number >= probe.rank.evaluation_step):
                 with job.pause():

@@ -143,8 +143,8 @@ class Life:
     announced: Cause | None = None  # why it has said that it will leave
     has_left_loop: bool = False
     lineage: Lineage | None = None  # of the state that it has last reported
-    is_paused: bool = False  # its script does other work, which has no time limit
-    is_debugged: bool = False  # nor has a debugger's prompt
+    is_paused: bool = False  # it is in no round; only its heartbeat says whether it is timed
+    is_debugged: bool = False  # a debugger's prompt has no time limit
     has_lost_lease: bool = False
     may_miss_order: bool = False  # the finished job was told to go on, and it has not trained since
     idle_looks: int = 0  # in a row, since the script has left its loop
@@ -374,7 +374,7 @@ class Supervisor:
 
     def _is_expendable(self, number: Replica) -> bool:
         """Whether the replica's end would lose no step. A holder that stalls too, as in an outage of their
-        file server, or that is about to leave, is no backup."""
+        file server, that is paused, or that is about to leave, is no backup."""
         head = self._head
         assert head is not None, "stalls are judged once there is a head"
         if head.stored(head.end.lineage) or self._is_superfluous(number):
@@ -383,7 +383,7 @@ class Supervisor:
         for other, replica in self._replicas.items():
             life = replica.life
             holds = MemberId(other, life.incarnation) in planned or life.lineage == head.end.lineage
-            stays = replica.is_leased and life.announced is None
+            stays = replica.is_leased and life.announced is None and not life.is_paused
             if other != number and holds and stays and self.stalls.is_healthy(other):
                 return True
         return False
@@ -391,7 +391,7 @@ class Supervisor:
     def _is_timed(self, life: Life, vitals: Vitals) -> bool:
         """Whether ``vitals`` may show a stall. Outside its loop, ``look`` judges a life that runs."""
         if vitals.condition is not Condition.SUSPENDED:
-            return life.incarnation > 0 and not (life.is_paused and vitals.condition is Condition.BUSY)
+            return life.incarnation > 0 and not (life.has_left_loop and vitals.condition is Condition.BUSY)
         # Without a checkpoint, what a script exports after its loop is all that remains of the job.
         is_after_loop = life.incarnation > 0 and not vitals.round_s
         return self.script.has_trainer and (self._is_saved or not is_after_loop)

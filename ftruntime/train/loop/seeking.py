@@ -122,6 +122,7 @@ class Seeker:
         self._pauses += 1
         awaited = self._is_needed or self._pauses > CHASES
         self._report(self._reading.readers, awaited)
+        driver.watchdog.is_seeking = True
         driver.pause(True)
         if driver.rank.leader is not None:
             others = "steps may wait for these samples" if awaited else "other replicas do not wait"
@@ -133,6 +134,7 @@ class Seeker:
             if used_s - before_s > BUSY_SHARE * PATIENCE_S and not is_overdue:
                 driver.watchdog.note_progress()
         driver.pause(False)
+        driver.watchdog.is_seeking = False
         self._report(self._reading.readers)
 
     def _report(self, readers: tuple[int, ...] | None, awaited: bool = False) -> None:
