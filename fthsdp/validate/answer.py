@@ -11,7 +11,9 @@ import msgspec
 from emulator.results.summary import release
 from ftruntime.protocol.config import Timeouts
 
+from ._commit import with_commit
 from ._failure_kinds import expected_outages, failure_kinds, unlogged_overlaps
+from ._sooner import Sooner, sooner
 from .assumptions import Assumption, assumptions
 from .availability import (
     INITIAL_WEIGHTS,
@@ -78,7 +80,8 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     lost:         the remaining time, as a share for each cause, such as a phase of a stall or absent replicas
     stalls:       the seconds that each pause of all replicas lasted
     catch_ups:    the seconds that each returning replica needed to catch up
-    systems:      how a synchronous job and FT-HSDP as published would fare at the same failure rate
+    systems:      how a synchronous job and FT-HSDP as published would fare at the same failure rate. A row's
+                  ``effective`` leaves out its ``commit``, so the row with the highest one ends first
     parts:        the duration of each phase of the stall after one failure
     levers:       possible improvements, largest first
     plan:         duration, cost and spares (``plan.py``); null where nothing was emulated
@@ -91,6 +94,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     survey:       statistics of the whole failure log (``survey.py``)
     bursts:       report lines on the worst bursts of failures
     more_replicas:  whether a job of one replica would gain from several; "" if it has several
+    sooner:       by how much checkpoint and restart would end before fthsdp; null if it would not
     job:          the configuration, without the failures read from a log
     """
 
@@ -121,6 +125,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     survey: Survey = Survey()
     bursts: list[str] = []
     more_replicas: str = ""
+    sooner: Sooner | None = None
     job: PlannedJob
 
 
@@ -169,6 +174,7 @@ def answer(
         _safety_check(runs, drill, bursts, {kind.name: run for kind, run in zip(kinds, struck, strict=True)}),
     ]
     reasons = _reasons([*checks, *accepted])
+    planned = plan(job, effective, lost, compared, go=not reasons, longest_stall_s=stall.used * limits_stalls)
     return Answer(
         version=release(),
         go=not reasons,
@@ -182,12 +188,13 @@ def answer(
         stalls=sorted(stall.seconds for run in runs for stall in run.history.stalls),
         catch_ups=sorted(seconds for run in runs for seconds in run.history.catch_ups),
         systems=compared,
-        plan=plan(job, effective, lost, compared, go=not reasons, longest_stall_s=stall.used * limits_stalls),
+        plan=planned,
         parts=parts(runs),
         levers=_levers(lost),
         invariants=_invariants([*runs, drill, *bursts, *struck]),
         bursts=_burst_lines(job, bursts),
         more_replicas=more_replicas(job),
+        sooner=sooner(job, effective, lost, planned),
         seeds=[(run.seed, run.effective, len(run.history.strikes), run.trace_hash) for run in runs],
         virtual_hours=sum(run.seconds for run in runs) / 3600,
         skipped_hours=sum(run.skipped_seconds for run in runs) / 3600,
@@ -297,7 +304,7 @@ def _compared(job: PlannedJob, emulated: Spread, lost: dict[str, float]) -> list
     absent = 1 - (1 - losses.get(MAINTENANCE, 0.0)) * (1 - losses.get(NO_SPARE, 0.0))
     trains = emulated.mean - lost.get(ROLLBACKS, 0.0) - lost.get(INITIAL_WEIGHTS, 0.0)
     found = systems(job, trains, lost[AWAY] + lost.get(SHRUNK, 0.0), mtbf_seconds(job))
-    return [with_absence(system, absent) for system in found]
+    return [with_commit(job, with_absence(system, absent)) for system in found]
 
 
 def _burst_lines(job: PlannedJob, bursts: Sequence[SeedResult]) -> list[str]:

@@ -31,14 +31,15 @@ OURS = "this runtime"
 
 
 class System(msgspec.Struct, frozen=True):
-    """Divides one system's time into training, stalls of all replicas and absent replicas, which add up to 1.
-    ``source`` says where the assumed cost of a failure comes from."""
+    """Divides one system's time into training, stalls of all replicas, absent replicas and the ``commit`` of
+    each step, which add up to 1. ``source`` says where the assumed cost of a failure comes from."""
 
     name: str
     effective: float
     stalled: float
     away: float
     source: str = ""
+    commit: float = 0.0
 
 
 class Part(msgspec.Struct, frozen=True):
@@ -90,7 +91,7 @@ def checkpoint_seconds(job: PlannedJob) -> float:
 
 
 def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> list[System]:
-    """Return each compared system's shares of time, before the common losses to maintenance and repairs.
+    """Return each compared system's shares of time, before the losses to commits, maintenance and repairs.
 
     effective, missing:  the emulated shares of the time that this runtime trains, and that replicas are away
     gap:                 the seconds between two failures

@@ -68,7 +68,8 @@ def systems(found: Answer) -> Figure:
     """Draw the shares of time of each compared system, as stacked bars."""
     rows = found.systems
     kinds = (
-        ("goodput", "effective", "@train"),
+        ("training", "effective", "@train"),
+        ("commit", "commit", "@phase3"),
         ("replica down", "away", "@away"),
         ("stalled", "stalled", "@lost"),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from emulator.timing._commit import commit_seconds
 from ftruntime.protocol.config import Timeouts
 
 from .availability import INITIAL_WEIGHTS, ROLLBACKS, long_term_losses
@@ -33,16 +34,18 @@ def more_replicas(job: PlannedJob) -> str:
         return f"none of {SPLITS[0]} to {SPLITS[-1]} fit, because {why}"
     best = min(fitting, key=lambda one: _failures_cost(one) + _all_reduce_cost(one))
     saved = _failures_cost(job) - _failures_cost(best)
-    gain = saved - _all_reduce_cost(best)
-    unhidden = saved - ftar_seconds(best) / best.model.step_seconds
+    longer_commit = (commit_seconds(best.layout.replicas) - commit_seconds(1)) / job.model.step_seconds
+    cost = _all_reduce_cost(best) + longer_commit
+    gain = saved - cost
+    unhidden = saved - longer_commit - ftar_seconds(best) / best.model.step_seconds
     found = (
         f"{best.layout.replicas} replicas of {best.ranks_per_replica:,} GPUs would change the training time "
-        f"by about {100 * gain:+.2f} points, net of {100 * _all_reduce_cost(best):.2f} for the all-reduce "
+        f"by about {100 * gain:+.2f} points, net of {100 * cost:.2f} for the all-reduce and a longer commit "
         f"({100 * unhidden:+.2f} without overlap, as with the nccl back end)"
     )
     if gain >= PAYS:
         return f"they pay: {found}; judge them with --set layout.replicas={best.layout.replicas}"
-    gap_s = mtbf_seconds(job) * saved / (PAYS + _all_reduce_cost(best))
+    gap_s = mtbf_seconds(job) * saved / (PAYS + cost)
     when = f"; they gain a whole point with a failure every {duration_text(gap_s)}" if saved > 0 else ""
     return f"they hardly pay: {found}{when}"
 

@@ -10,13 +10,13 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from emulator.timing._commit import commit_seconds
 from ftruntime.checkpoints.request_counts import admission_requests, restore_requests, save_requests
 from ftruntime.protocol.config import JobConfig
 
+from ._commit import commit_share, has_commit
 from .availability import ROLLBACKS, long_term_losses, maintenance_share, spares_held, spares_needed
 from .capacity import gpu_memory, network
-from .compare import IN_MEMORY, SYNCHRONOUS, System
+from .compare import System
 from .job import MONTH_HOURS, PlannedJob, changed
 from .seed import AWAY, stalled_share
 from .sizes import checkpoint_bytes, crossings, sizes, uplink_bytes
@@ -24,7 +24,6 @@ from .spanning import spanning_share
 from .spread import Spread
 
 SIZES = 3  # numbers of replicas that are shown to each side of the job's own
-MAX_COMMIT_SHARE = 0.5  # of a step; a shorter step cannot have the usual model's commit
 
 
 class Bill(msgspec.Struct, frozen=True):
@@ -151,10 +150,9 @@ def _storage_tb(job: PlannedJob) -> float:
 
 def _bill(job: PlannedJob, system: System) -> Bill:
     """Return what ``system`` costs. The job's step includes a commit, which a synchronous job has not."""
-    commit_share = min(MAX_COMMIT_SHARE, commit_seconds(job.layout.replicas) / job.model.step_seconds)
-    computing_days = job.plan.days * (1 - commit_share)
-    needed_days = computing_days if system.name in (SYNCHRONOUS, IN_MEMORY) else job.plan.days
-    days = needed_days / max(system.effective, 1e-6)
+    computing_days = job.plan.days * (1 - commit_share(job))
+    needed_days = job.plan.days if has_commit(system) else computing_days
+    days = needed_days / max(system.effective + system.commit, 1e-6)
     gpu_hours = 24 * days * _paid_gpus(job)
     storage_cost = 24 * days / MONTH_HOURS * _storage_tb(job) * job.plan.storage_price
     price = job.plan.gpu_hour_price

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from ._sooner import LONGEST_DAYS
+from .compare import OURS, SYNCHRONOUS
 from .figures import Figure, figure
 from .report import rendered
 from .sweep import Point, Swept
+from .terminal import DOES_NOT_PAY
 
 if TYPE_CHECKING:
     from rich.console import Console
 
 COLOURS = ("@phase1", "@train", "@away", "@phase3", "@phase4", "@lost", "@phase5")
+DAYS_NOTE = "The days in parentheses are those of checkpoint and restart."
 
 
 def show(swept: Swept, console: Console) -> None:
@@ -19,15 +23,16 @@ def show(swept: Swept, console: Console) -> None:
     from rich import box
     from rich.table import Table
 
-    table = Table(box=box.SIMPLE)
-    for name in [*(_short(name) for name in swept.axes), "min_replicas used", "goodput", "GPU memory", ""]:
+    table = Table(box=box.SIMPLE, pad_edge=False, caption=DAYS_NOTE, caption_justify="left")
+    for name in [*map(_short, swept.axes), "min_replicas used", "goodput", "days", "GPU memory", ""]:
         table.add_column(name, justify="right" if name else "left")
     for point in swept.points:
         found = point.answer.effective
         trains = f"{found.mean:.1%} ({found.low:.1%} to {found.high:.1%})" if found else "does not fit"
         mark = "go" if point.answer.go else "no-go"
         least = str(point.answer.job.min_replicas)
-        table.add_row(*map(said, point.values), least, trains, f"{_memory(point):,.1f} GiB", mark)
+        memory = f"{_memory(point):,.1f} GiB"
+        table.add_row(*map(said, point.values), least, trains, _days(point), memory, mark)
     console.print(table)
     best = best_of(swept)
     if best and not swept.go:
@@ -35,6 +40,8 @@ def show(swept: Swept, console: Console) -> None:
         console.print(f"NO-GO: no combination passes every check{closest}", soft_wrap=True)
     else:
         console.print(f"best: {best}" if best else "no settings are sound; the report has the reasons")
+    for line in _sooner_lines(swept):
+        console.print(line, soft_wrap=True, markup=False)
 
 
 def said(value: object) -> str:
@@ -55,7 +62,33 @@ def page(swept: Swept, command: str) -> str:
     figures = {"effective": _curves(swept, trains=True), "memory": _curves(swept, trains=False)}
     best = {"s": swept, "best": best_of(swept), "marked": [_is_best(swept, point) for point in swept.points]}
     title = job.name or f"{job.cluster.gpus:,} GPUs"
-    return rendered("sweep.html", swept, figures, job, title=title, said=said, command=command, **best)
+    days = {"days": _days, "days_note": DAYS_NOTE, "sooner": _sooner_lines(swept)}
+    return rendered(
+        "sweep.html", swept, figures, job, title=title, said=said, command=command, **best, **days
+    )
+
+
+def _days(point: Point) -> str:
+    """Return the days that fthsdp takes, and in parentheses those that checkpoint and restart takes."""
+    if point.answer.plan is None:
+        return ""
+    days = {
+        bill.system: f"{bill.days:,.1f}" if bill.days <= LONGEST_DAYS else "never"
+        for bill in point.answer.plan.bills
+    }
+    return f"{days[OURS]} ({days[SYNCHRONOUS]})"
+
+
+def _sooner_lines(swept: Swept) -> list[str]:
+    """Return a line for each combination with the best settings in which fthsdp does not end first."""
+    lines = []
+    for point in swept.points:
+        # If only the failures vary, there is nothing to choose, and each combination counts.
+        if point.answer.sooner and (swept.best == {} or _is_best(swept, point)):
+            values = zip(swept.axes, point.values, strict=True)
+            settings = ", ".join(f"{said(value)} {_short(name)}" for name, value in values)
+            lines.append(f"{DOES_NOT_PAY} with {settings}: {point.answer.sooner.text}")
+    return lines
 
 
 def _is_best(swept: Swept, point: Point) -> bool:

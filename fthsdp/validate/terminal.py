@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from emulator.results.summary import clock
 from faultinject.records.rows import printable
 
+from ._sooner import LONGEST_DAYS
 from .answer import Answer, applies
 from .capacity import Check
 from .labels import label
@@ -31,7 +32,7 @@ SHORTEN = (
 )
 NO_GPU = "No GPU has run fthsdp yet."
 MAIN_ASSUMPTIONS = 8  # This many stand in the first lines.
-LONGEST_DAYS = 36_500  # A plan that takes longer gets no end date.
+DOES_NOT_PAY = "Does not pay"
 
 
 class ProgressBar:
@@ -146,6 +147,7 @@ def decision(found: Answer, today: date) -> list[tuple[str, str]]:
         limits.append(f"at most {accept.lost_steps:,} lost steps" if accept.lost_steps else "no lost step")
     main = (f"{a.name} {a.value} ({label(a.source.kind)})" for a in found.assumptions[:MAIN_ASSUMPTIONS])
     return [
+        *([(DOES_NOT_PAY, found.sooner.text)] if found.sooner else []),
         ("Threshold", ", ".join(limits)),
         ("Days", _days_text(found)),
         ("Cost", _cost_text(found)),
@@ -269,12 +271,15 @@ def _checks(checks: Iterable[Check]) -> Table:
 
 def _systems(found: Answer) -> Table:
     table = _table("compared with other systems, under the same failures")
+    table.caption = "Goodput counts whole steps: training and commit.\n"
+    table.caption_justify = "left"
+    table.pad_edge = False  # or it needs more than 80 columns
     table.add_column("system")
-    for name in ("goodput", "stalled", "replica down"):
+    for name in ("training", "commit", "stalled", "replica down"):
         table.add_column(name, justify="right")
     for each in found.systems:
-        shares = (f"{max(0.0, share):.1%}" for share in (each.effective, each.stalled, each.away))
-        table.add_row(label(each.name), *shares)
+        shares = (each.effective, each.commit, each.stalled, each.away)
+        table.add_row(label(each.name), *(f"{max(0.0, share):.1%}" for share in shares))
     return table
 
 

@@ -62,7 +62,7 @@ def test_the_reports_figures_equal_those_of_the_summary():
     (shares,) = [row for row in summary["systems"] if row["name"] == "this runtime"]
     drawn = json.loads(texts["figures"])["systems"]["data"]
     assert [bar["x"][-1] / 100 for bar in drawn] == pytest.approx(
-        [shares["effective"], shares["away"], shares["stalled"]]
+        [shares["effective"], shares["commit"], shares["away"], shares["stalled"]]
     )
 
 
