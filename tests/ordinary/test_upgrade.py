@@ -9,7 +9,7 @@ from tests.processes import ROOT
 from .jobs import ARGUMENTS, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
 
 pytestmark = pytest.mark.real_time
-RELEASE = "4c5e04eb"
+RELEASE = "744ab23c"
 PACKAGES = ("fthsdp", "ftruntime", "emulator", "faultinject", "conformance")
 
 

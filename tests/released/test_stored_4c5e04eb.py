@@ -1,5 +1,5 @@
-"""The seeds, marks and notes that only release 4c5e04eb has stored, which ``store_4c5e04eb.py`` describes.
-The tests of the releases since e153df53 cover the rest of its data."""
+"""The seeds, marks and notes that the releases since 4c5e04eb store, which ``store_4c5e04eb.py`` describes.
+The tests of the releases since e153df53 cover the rest of their data."""
 
 import shutil
 
@@ -17,7 +17,6 @@ from tests.released.test_stored import forks_with_transformers
 from tests.released.test_stored_4eab3f2 import read_json
 from tests.released.test_stored_e153df53 import assert_contains, assert_continues, unpack, unpack_where_stored
 
-RELEASE = "4c5e04eb"
 SEEDS = {"seeded": {(7, 7)}, "agreed": {(7, 7)}, "reseeded": {(7, 7), (7, 11)}, "scaled": {(0, 0)}}
 NOTES = {
     "agreed/saved/starts/seeds-*/*/seeds.json": JobSeeds,
@@ -26,9 +25,14 @@ NOTES = {
 }
 
 
+@pytest.fixture(scope="module", params=["4c5e04eb", "744ab23c"])
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def stored(tmp_path_factory):
-    return unpack(RELEASE, tmp_path_factory.mktemp("stored"))
+def stored(release, tmp_path_factory):
+    return unpack(release, tmp_path_factory.mktemp("stored"))
 
 
 def early_ends(folder):
@@ -60,17 +64,17 @@ def test_stored_notes_are_read_with_all_their_values(stored, pattern):
 @forks_with_transformers
 @pytest.mark.parametrize("disk", ["kept", "empty"])
 @pytest.mark.parametrize("kind", store.ARGUMENTS)
-def test_a_stored_job_continues_with_its_seeds(request, kind, disk):
-    folder = unpack_where_stored(RELEASE, request) / kind
+def test_a_stored_job_continues_with_its_seeds(request, release, kind, disk):
+    folder = unpack_where_stored(release, request) / kind
     if disk == "empty":
         shutil.rmtree(folder / "run")
-    assert_continues(RELEASE, folder, store.finish)
+    assert_continues(release, folder, store.finish)
 
 
 @pytest.mark.slow
 @forks_with_transformers
-def test_stored_early_ends_stay_until_a_further_one_displaces_the_oldest(request):
-    folder = unpack_where_stored(RELEASE, request) / "chained"
+def test_stored_early_ends_stay_until_a_further_one_displaces_the_oldest(request, release):
+    folder = unpack_where_stored(release, request) / "chained"
     oldest, *_ = stored = early_ends(folder)
     assert steps_of(stored) == [3, 5, 6]
     store_843abcd9.stop_in(folder, 9)

@@ -19,7 +19,7 @@ from ftruntime.checkpoints.jobs import job_notes, note_job
 from ftruntime.checkpoints.runs import read_run, write_run
 from ftruntime.protocol.proof import Result
 from tests.checkpoints.s3 import needs_s3
-from tests.released import store_4c5e04eb, store_5e69d88e, store_843abcd9
+from tests.released import store_4c5e04eb, store_5e69d88e, store_744ab23c, store_843abcd9
 from tests.released import store_4d971896 as added
 from tests.released import training_e153df53 as script
 from tests.released.store_2782de28 import updates
@@ -40,6 +40,7 @@ ROOTS = {
     "5e69d88e": store_5e69d88e.STORED_ROOT,
     "843abcd9": store_843abcd9.STORED_ROOT,
     "4c5e04eb": store_4c5e04eb.STORED_ROOT,
+    "744ab23c": store_744ab23c.STORED_ROOT,
 }
 REPORTED = {release: read_json(HERE / f"stored-{release}.json") for release in ("e153df53", *ROOTS)}
 SWEEPS = ("sweep", "penalties")

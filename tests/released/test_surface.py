@@ -28,6 +28,7 @@ SURFACES = {
         ("5e69d88e", "surface-5e69d88e.json"),
         ("843abcd9", "surface-843abcd9.json"),
         ("4c5e04eb", "surface-4c5e04eb.json"),
+        ("744ab23c", "surface-744ab23c.json"),
     )
 }
 RELEASED = SURFACES["033fc3d"]

@@ -1,0 +1,58 @@
+"""The jobs with ``--resume`` or with their own samplers that release 744ab23c has stored, which
+``store_744ab23c.py`` describes. The tests of the releases since e153df53 cover the rest of its data."""
+
+import json
+import shutil
+from collections import Counter
+
+import pytest
+
+from tests.released import store_744ab23c as store
+from tests.released import training_744ab23c as sampled
+from tests.released import unchanged_744ab23c as unchanged
+from tests.released.store_2782de28 import updates
+from tests.released.test_stored_e153df53 import REPORTED, assert_continues, unpack_where_stored
+
+RELEASE = "744ab23c"
+pytestmark = [pytest.mark.slow, pytest.mark.forks]
+
+
+def microbatches(folder):
+    """Return the rows of each microbatch that the job has trained, in its order."""
+    found = {}
+    for file in folder.glob("rows-*.jsonl"):
+        found |= {(step, file.name): rows for step, rows in map(json.loads, file.read_text().splitlines())}
+    return [rows for _, rows in sorted(found.items())]
+
+
+def rows_in(batches):
+    return [row for batch in batches for row in batch]
+
+
+@pytest.mark.parametrize("disk", ["kept", "empty"])
+@pytest.mark.parametrize("kind", ["padded", "batched"])
+def test_a_stored_job_with_its_own_sampler_trains_each_row_of_its_epoch_once(request, kind, disk):
+    folder, step = unpack_where_stored(RELEASE, request) / kind, REPORTED[RELEASE][kind]["step"]
+    assert sampled.ROWS < len(rows_in(microbatches(folder))) < 2 * sampled.ROWS
+    if disk == "empty":
+        shutil.rmtree(folder / "run")
+    store.finish(folder)
+    assert updates(folder)[0] == step + 1
+    rows = rows_in(microbatches(folder))
+    assert Counter(rows[: 2 * sampled.ROWS]) == dict.fromkeys(range(sampled.ROWS), 2)
+
+
+@pytest.mark.parametrize("kind", ["batched", "carried"])
+def test_a_stored_job_keeps_the_order_of_its_sampler(request, kind):
+    assert_continues(RELEASE, unpack_where_stored(RELEASE, request) / kind, store.finish)
+
+
+@pytest.mark.parametrize("kind", store.RESUMED)
+def test_a_stored_script_resumes_from_its_last_checkpoint(request, kind):
+    folder = unpack_where_stored(RELEASE, request) / kind
+    assert len({file.name.partition("-")[0] for file in folder.glob("run/saves/*.jsonl")}) == 2
+    model, optimizer = unchanged.model_and_optimizer()
+    for step in range(1, unchanged.STEPS + 1):
+        unchanged.train(model, optimizer, step)
+    assert store.finish(folder) == [pytest.approx(unchanged.weights_of(model), abs=2e-6, rel=1e-5)]
+    assert updates(folder) == list(range(REPORTED[RELEASE][kind]["step"] + 1, unchanged.STEPS + 1))
