@@ -75,6 +75,10 @@ def heads_of(folder: Path, scratch: Scratch) -> Log:
         return _latest(_replayed(folder / "store"), scratch)
     used = msgspec.json.decode((folder / CONNECT).read_bytes(), type=Connect)
     at = where(used.store)
+    if at.kind == "embedded":
+        raise ConfigError(
+            f"the log of the store at {at} is needed too: copy its folder to {folder / 'store'}"
+        )
     if at.kind != "etcd":
         raise ConfigError(f"the store at {at} keeps no history, so a job that used it cannot be judged")
     from ftruntime.stores.etcd import history

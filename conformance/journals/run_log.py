@@ -18,7 +18,7 @@ import msgspec
 from conformance.checker import BadEntry, Entry, LogReader
 from conformance.checker.entries import typed
 from ftruntime.checkpoints.catalogue import durable
-from ftruntime.driver.journal import INCOMPLETE, LAUNCHER
+from ftruntime.driver.journal import LAUNCHER
 from ftruntime.formats import refusal_of_json
 from ftruntime.log.clock_names import recorded_clocks
 from ftruntime.log.noted_config import CONFIG as CONFIG
@@ -28,6 +28,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 
 from ._losses import Losses, earlier_store
+from ._refusal import refuse_uncheckable
 from .gaps import find_gaps
 from .heads import heads_of
 from .kills import WithKills, with_causes
@@ -94,10 +95,7 @@ def streamed_log(folder: Path) -> Iterator[Entry]:
 
     The first entry lists gaps in the processes' logs under ``missing``, and warnings under ``caveats``.
     """
-    if (folder / "journals" / INCOMPLETE).exists():
-        raise ConfigError(
-            "its journals were shortened, or their disk was full: launch a long job with --history"
-        )
+    refuse_uncheckable(folder)
     logs = read_logs(folder)
     config = read_config(folder)
     folding = read_folding(folder)

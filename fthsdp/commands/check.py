@@ -16,6 +16,7 @@ import msgspec
 
 from conformance.checker import BadEntry, CorruptLog, Entry, Result, check
 from conformance.checker.guarantees import HELD, NOT_EXERCISED
+from conformance.journals._refusal import Uncheckable
 from conformance.journals.run_log import streamed_log
 from emulator.rehearsal import summary
 from emulator.results.summary import guarantees_table, invariants_table, untested
@@ -43,8 +44,8 @@ def check_run(folder: Path, as_json: bool) -> int:
     """Check the event logs of a finished job against the guarantees. FOLDER is that of fthsdp launch.
 
     Weights and gradients are compared only if the script's Trainer has audit=True. A job of more than a few
-    thousand steps must have run with --history. Steps whose log entries were lost with a host or with the
-    store's data are reported as not checked.
+    thousand steps, or 16 starts of a replica, must have had --history from its first launch. Steps whose log
+    entries were lost with a host or with the store's data are reported as not checked.
 
     Processes that hung or were killed, alone or with the whole job, count as faults. Record any other fault
     that you inject in FOLDER/faults.jsonl, with time.monotonic() of the launcher's machine. The clocks of
@@ -121,6 +122,8 @@ def judge(folder: Path) -> Verdict:
         raise UserError(
             f"the event logs cannot be sorted: {error}; let TMPDIR name a folder with room"
         ) from None
+    except Uncheckable as error:
+        raise UserError(f"the job in {folder} cannot be checked, because {error}") from None
     except FileNotFoundError as error:
         raise UserError(f"{error.filename} is missing: is {folder} the --folder of a job that ran?") from None
     except (

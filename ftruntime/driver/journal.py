@@ -19,10 +19,11 @@ import msgspec
 from ftruntime.log.clock_names import record_clock
 from ftruntime.log.eventlog import Entry, whole_blocks
 from ftruntime.log.rank_files import top_folder
+from ftruntime.observe._uncheckable import INCOMPLETE as INCOMPLETE
+from ftruntime.observe._uncheckable import Loss, note_loss
 from ftruntime.stores.wal import write_all
 from ftruntime.wire import closed_in_children
 
-INCOMPLETE: Final = "incomplete"  # an empty file beside journals that lack entries
 LAUNCHER: Final = "launcher.log"
 SHORT_WINDOW_BITS: Final = 10
 STORED_BYTES: Final = 320  # deflating so few takes most of an entry's time, and saves a quarter at best
@@ -54,12 +55,12 @@ class Journal:
             write_all(self._file.fileno(), len(payload).to_bytes(4, "little") + payload)
         except OSError:
             self._file.truncate(self._size_bytes)
-            _mark_incomplete(self._path)
+            note_loss(top_folder(self._path), Loss.UNKNOWN)
             raise
         self._size_bytes += 4 + len(payload)
 
     def _rotate(self) -> None:
-        _mark_incomplete(self._path)
+        note_loss(top_folder(self._path), Loss.OLD_ENTRIES)
         self._path.replace(f"{self._path}.1")
         full = self._file
         self._file = closed_in_children(self._path.open("ab", buffering=0))
@@ -93,9 +94,4 @@ def delete_journal(path: Path) -> None:
     for file in (path, Path(f"{path}.1")):
         with contextlib.suppress(FileNotFoundError):
             file.unlink()
-            _mark_incomplete(path)
-
-
-def _mark_incomplete(journal: Path) -> None:
-    with contextlib.suppress(OSError):
-        (top_folder(journal) / INCOMPLETE).touch()
+            note_loss(top_folder(path), Loss.OLD_STARTS)

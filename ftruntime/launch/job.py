@@ -33,6 +33,7 @@ from ftruntime.failure_record import _JOB_FINISHED
 from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, reworded, say, say_error
+from ftruntime.observe._uncheckable import check_refusal, loss_in
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.report import host_name
 from ftruntime.observe.sample_log import describe_samples, log_failed_step
@@ -50,6 +51,7 @@ from ftruntime.wire.ends import family
 
 from ._continuity import Continuity
 from ._resume import RECORDS, begin_launch, checked_words, next_arguments
+from ._store_history import watch_history
 from ._terms import Term
 from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
@@ -266,6 +268,7 @@ class LaunchedJob:
 
     def _first_joined(self) -> None:
         self._has_joined = True
+        watch_history(where(self._spec.store), self._options.folder / "journals")
         # Ranks write their configuration before they register, but a node may have yet to send it.
         if not (self._pool and self._pool.lacks_journals) or has_config(self._options.folder / "journals"):
             self._read_config()
@@ -289,6 +292,9 @@ class LaunchedJob:
         )
         if self._spec.is_plain:
             inform(UNLIKE_TORCHRUN)
+        if options.history and (loss := loss_in(options.folder / "journals")) is not None:
+            why = check_refusal(loss, self._checkpoints, not options.store)
+            say(f"--history comes too late for `fthsdp check` of this job, because {why}")
         on_notice(self._loop, self._signalled, options.torchrun.signal_numbers if options.torchrun else ())
         if self._term is not None:
             self._term.watch(lambda host: self._loop.call(partial(self._superseded, host)))

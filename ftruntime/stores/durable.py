@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from ftruntime.observe._uncheckable import Loss, note_loss
 from ftruntime.protocol import store
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.register import Register
@@ -63,18 +64,19 @@ class DurableRegister:
             if history:
                 (folder / KEPT).touch()
             self._history = (folder / KEPT).exists()
-            for record in _decoded(self._log.replay(), self._log.path):
+            for record in _decoded(self._log._replay(), self._log.path):
                 self._redo(record)
         except (DamagedLog, OSError):
             self.close()
             raise
-        self.register.changes.clear()
 
     def _redo(self, record: Snapshot | LoggedRequest | LoggedEndpoint) -> None:
         if isinstance(record, Snapshot):
             self.register, self.seats = record.restored()
+            self._note_shortened()
         elif isinstance(record, LoggedRequest):
             self.register.execute(record.request, record.time)
+            self.register.changes.clear()  # or every head of the log would stay in memory
         else:
             self.seats[record.seat.replica, record.seat.position] = record.seat
 
@@ -111,6 +113,13 @@ class DurableRegister:
             self._pending.clear()
             if self._log.size > COMPACT and not self._history:
                 self._log.begin_anew(_encode(snapshot(self.register, self.seats)))
+                self._note_shortened()
+
+    def _note_shortened(self) -> None:
+        """Tell the ranks that nobody can read their journals, if this is the store of a run's folder."""
+        folder = self._log.path.parent
+        if folder.name == "store":
+            note_loss(folder.parent / "journals", Loss.STORE_LOG)
 
     def close(self) -> None:
         self._log.close()
@@ -123,9 +132,18 @@ def history_of(folder: Path) -> Iterator[LoggedRequest]:
     path = folder / LOG
     for record in _decoded(each_record(path), path):
         if isinstance(record, Snapshot):
-            raise ConfigError(f"{path} was shortened since the job began: run it with --history")
+            raise ConfigError(
+                f"{path} was shortened since the job began: only a job that has had --history from its "
+                "first launch keeps all of it"
+            )
         if isinstance(record, LoggedRequest):
             yield record
+
+
+def is_shortened(folder: Path) -> bool:
+    """Whether ``folder`` has a log that has been compacted. Raises DamagedLog and OSError."""
+    path = folder / LOG
+    return path.exists() and isinstance(next(_decoded(each_record(path), path), None), Snapshot)
 
 
 def register_in(folder: Path) -> Register:

@@ -13,7 +13,7 @@ import struct
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from ftruntime.formats import refusal
 
@@ -21,6 +21,7 @@ FORMAT: Final = 1
 NAME: Final = b"FTWAL\0\0"  # the number of the format follows, in a byte
 MAGIC: Final = NAME + bytes([FORMAT])
 HEAD: Final = struct.Struct("<II")
+_PIECE_BYTES: Final = 1 << 20  # the most that is read on the word of a length that may be damaged
 
 
 class DamagedLog(ValueError):
@@ -37,21 +38,28 @@ class WriteAheadLog:
 
     def replay(self) -> list[bytes]:
         """Return all records, oldest first, and open the log for appending. Raises DamagedLog."""
+        return list(self._replay())
+
+    def _replay(self) -> Iterator[bytes]:
+        """Yield the records one at a time. The log is open for appending once all have been taken."""
         self._file = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
-        content = self.path.read_bytes()
-        if not is_known(content, self.path):
+        end = len(MAGIC)
+        with self.path.open("rb") as file:
+            start = file.read(len(MAGIC) + 1)
+            if is_known(start, self.path):
+                for body in _records(file, self.path):
+                    end += HEAD.size + len(body)
+                    yield body
             # Nothing is appended before the magic is durable, so a longer file without it has lost data.
-            if len(content) > len(MAGIC) or not MAGIC.startswith(content.rstrip(b"\0")):
+            elif len(start) > len(MAGIC) or not MAGIC.startswith(start.rstrip(b"\0")):
                 raise DamagedLog(f"{self.path} is not a log of a store: move it away, or name another folder")
-            content = MAGIC
-            os.pwrite(self._file, MAGIC, 0)
-        records, end = read_records(content, self.path)
+            else:
+                os.pwrite(self._file, MAGIC, 0)
         os.ftruncate(self._file, end)
         os.lseek(self._file, end, os.SEEK_SET)
         os.fsync(self._file)
         _sync_folder(self.path.parent)
         self.size = end
-        return records
 
     def append(self, body: bytes) -> None:
         """Write ``body``, and return when it is durable."""
@@ -95,26 +103,60 @@ def read_records(content: bytes, path: Path) -> tuple[list[bytes], int]:
     while (body := _record(content, at)) is not None:
         records.append(body)
         at += HEAD.size + len(body)
-    if any(_record(content, later) is not None for later in range(at + 1, len(content))):
-        raise DamagedLog(
-            f"{path} is damaged at byte {at} and goes on afterwards: restore it from a copy, or move it away"
-            " to let the members rebuild the store from what they know"
-        )
+    _refuse_damage(content[at:], at, path)
     return records, at
 
 
 def each_record(path: Path) -> Iterator[bytes]:
     """Yield the valid records of the log at ``path``, one at a time. Raises DamagedLog and OSError."""
     with path.open("rb") as file:
-        if not is_known(file.read(len(MAGIC)), path):
-            return
-        size = os.fstat(file.fileno()).st_size
-        while head := file.read(HEAD.size):
-            length = min(int.from_bytes(head[:4], "little"), size)  # a torn one may be anything
-            if (body := _record(head + file.read(length), 0)) is None:
-                read_records(path.read_bytes(), path)  # tells a torn last record from damage
-                return
-            yield body
+        if is_known(file.read(len(MAGIC)), path):
+            yield from _records(file, path)
+
+
+def _records(file: BinaryIO, path: Path) -> Iterator[bytes]:
+    """Yield the records that ``file`` has now. Its server may append more, which would look like valid
+    records behind a damaged one if the last had been read half-written."""
+    size = os.fstat(file.fileno()).st_size
+    at = file.seek(len(MAGIC))
+    while (body := _read_record(file, size - at)) is not None:
+        yield body
+        at += HEAD.size + len(body)
+    # The next valid record is near, so the rest of a damaged log need not be read.
+    file.seek(at)
+    rest = b""
+    while piece := file.read(min(max(_PIECE_BYTES, len(rest)), size - at - len(rest))):
+        rest += piece
+        _refuse_damage(rest, at, path)
+
+
+def _read_record(file: BinaryIO, left_bytes: int) -> bytes | None:
+    """Read the next record of ``file``, or return None if no whole and intact one follows."""
+    if len(head := file.read(HEAD.size)) < HEAD.size:
+        return None
+    length, check = HEAD.unpack(head)
+    if not 0 < length <= left_bytes - HEAD.size:
+        return None
+    if length > _PIECE_BYTES:
+        first, found = file.tell(), 0
+        for done in range(0, length, _PIECE_BYTES):
+            found = zlib.crc32(file.read(min(_PIECE_BYTES, length - done)), found)
+        if found != check:
+            return None
+        file.seek(first)
+    body = file.read(length)
+    return body if zlib.crc32(body) == check else None
+
+
+def _refuse_damage(rest: bytes, at: int, path: Path) -> None:
+    """Raise DamagedLog if a valid record follows the bad one with which ``rest`` begins, at byte ``at``."""
+    if _record(rest, 0) is not None:  # a restarted server has just replaced the torn record
+        return
+    if any(_record(rest, later) is not None for later in range(1, len(rest))):
+        raise DamagedLog(
+            f"{path} is damaged at byte {at} and goes on afterwards: restore it from a copy, or move it away"
+            " to let the members rebuild the store from what they know"
+        )
 
 
 def _record(content: bytes, at: int) -> bytes | None:

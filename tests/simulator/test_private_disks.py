@@ -4,7 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from ftruntime.driver.handlers import event_journal
 from ftruntime.launch.nodes import node
+from ftruntime.stores import durable
 
 from .jobs import check, fault, job, restarted, times_of
 
@@ -61,6 +63,23 @@ def test_the_judge_notices_if_both_launchers_train(simulator):
     planted = source.replace("if is_later and not is_saving", "if is_later and not self._alive")
     assert planted != source and "two launchers" in simulator.run(history, {node.__name__: planted}).labels
     check(simulator, history)
+
+
+def test_ranks_on_private_disks_end_their_journals_when_the_store_shortens_its_log(simulator):
+    store = Path(durable.__file__).read_text()
+    is_long = "self.register.head and self.register.head.end.step == 3"
+    early = store.replace(
+        "self._pending.clear()\n", f"self._pending.clear(); {is_long} and self._note_shortened()\n"
+    )
+    journal = Path(event_journal.__file__).read_text()
+    telling = journal.replace(
+        "            log.close()\n", "            log.close(); say('no more entries')\n"
+    )
+    history = in_cloud(replicas=3, ranks=2, hosts=2, until=25)
+    outcome = simulator.run(history, {durable.__name__: early, event_journal.__name__: telling})
+    assert not outcome.findings and not restarted(outcome)
+    assert len(times_of(outcome, "cannot judge this job, because its store has shortened its log")) == 1
+    assert len(times_of(outcome, "no more entries")) == 6
 
 
 @pytest.mark.parametrize("loses_node", [False, True])

@@ -163,7 +163,7 @@ def test_changes_committed_together_are_dropped_together_when_torn(tmp_path):
 def test_a_compacted_log_has_no_history(tmp_path, monkeypatch):
     monkeypatch.setattr(durable_file, "COMPACT", 500)
     _written(tmp_path)
-    with pytest.raises(ConfigError, match="was shortened since the job began: run it with --history"):
+    with pytest.raises(ConfigError, match="has had --history from its first launch"):
         list(history_of(tmp_path))
 
 

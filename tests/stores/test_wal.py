@@ -4,10 +4,15 @@ refused."""
 from __future__ import annotations
 
 import random
+import tracemalloc
 
 import pytest
 
-from ftruntime.stores import DamagedLog, WriteAheadLog
+from conformance.stores.values import cas, heads
+from ftruntime.protocol.head import successor
+from ftruntime.protocol.store import Cas
+from ftruntime.stores import DamagedLog, DurableRegister, WriteAheadLog, wal
+from ftruntime.stores.durable import register_in
 
 PAGE = 4096
 LARGE = random.Random(1).randbytes(5 * PAGE)
@@ -67,3 +72,69 @@ def test_damage_before_a_complete_record_is_refused_and_not_cut_off(tmp_path, at
     content[8 + at] ^= 0xFF
     with pytest.raises(DamagedLog, match="is damaged at byte 8 and goes on afterwards"):
         _replayed(path, content)
+
+
+@pytest.fixture
+def small_pieces(monkeypatch):
+    monkeypatch.setattr(wal, "_PIECE_BYTES", PAGE)
+
+
+def test_records_longer_than_a_piece_are_read_and_found_behind_damage(tmp_path, small_pieces):
+    path = tmp_path / "log"
+    content = bytearray(_log(path, LARGE, LARGE))
+    assert _replayed(path, content) == [LARGE, LARGE]
+    assert _replayed(path, content[:-1] + bytes([content[-1] ^ 1])) == [LARGE]
+    content[100] ^= 1
+    with pytest.raises(DamagedLog, match="is damaged at byte 8"):
+        _replayed(path, content)
+
+
+def test_a_reader_takes_no_record_that_is_being_appended_for_damage(tmp_path):
+    path = tmp_path / "log"
+    whole = _log(path, b"one", b"two", b"three")
+    path.write_bytes(whole[:28])
+    records = wal.each_record(path)
+    assert next(records) == b"one"
+    path.write_bytes(whole)
+    assert list(records) == []
+
+
+def _peak_bytes(folder, changes, fault, read):
+    """Return the memory that ``read`` needs for a store with so many ``changes``, and the log's size."""
+    store = DurableRegister(folder, history=True)
+    store.execute(cas(None, heads(1)[0]), 0.0)
+    for number in range(changes):
+        store.execute(Cas(*store.register.head.order, successor(store.register.head)), 0.0)
+        if number % 10 == 9:
+            store.commit()
+    store.close()
+    log = folder / "store.wal"
+    content = bytearray(log.read_bytes())
+    if fault == "torn":
+        content += content[8:100]
+    elif fault == "length":
+        content[8:12] = (len(content) - 100).to_bytes(4, "little")
+    log.write_bytes(content)
+    tracemalloc.start()
+    try:
+        if fault == "length":
+            with pytest.raises(DamagedLog, match="is damaged at byte 8"):
+                read(folder)
+        else:
+            assert read(folder).head == store.register.head
+        return tracemalloc.get_traced_memory()[1], len(content)
+    finally:
+        tracemalloc.stop()
+
+
+def _started(folder):
+    store = DurableRegister(folder)
+    store.close()
+    return store.register
+
+
+@pytest.mark.parametrize("fault", ["none", "torn", "length"])
+@pytest.mark.parametrize("read", [_started, register_in], ids=["start", "status"])
+def test_a_log_of_ten_times_the_length_is_read_in_the_same_memory(tmp_path, small_pieces, read, fault):
+    (young, short), (old, long) = (_peak_bytes(tmp_path / str(n), n, fault, read) for n in (150, 1500))
+    assert long > 9 * short and old < 1.5 * young

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ftruntime.driver.device.rank_device import RankDevice
 from ftruntime.driver.job import Settings
@@ -12,7 +12,9 @@ from ftruntime.driver.journal import Journal, delete_journal
 from ftruntime.driver.worker import Work
 from ftruntime.limits import LIVES_KEPT, log_bytes
 from ftruntime.log.layoutlog import shrunk_fields
+from ftruntime.log.rank_files import top_folder
 from ftruntime.observe import say
+from ftruntime.observe._uncheckable import loss_in
 from ftruntime.observe.sample_log import SampleLog
 from ftruntime.protocol import effects as f
 from ftruntime.protocol.head import Checkpoint
@@ -20,6 +22,10 @@ from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.plan import NO_STATE, Plan
 from ftruntime.protocol.rank import Rank
 from ftruntime.seams import Ranges
+
+_LOOK_ENTRIES: Final = 32  # between two looks for the mark of a job that cannot be checked: eight steps
+# By these ``fthsdp validate`` tells a job's stops from its failures, while the store has its history.
+_OF_A_START: Final = ("start", "fault", "over")
 
 
 class AuditFacts(NamedTuple):
@@ -32,7 +38,8 @@ class AuditFacts(NamedTuple):
 
 
 class EventJournal:
-    """Writes a rank's journal for the checker, with one method for each kind of entry.
+    """Writes a rank's journal for the checker, with one method for each kind of entry. Once the job cannot be
+    checked (``observe/_uncheckable.py``), it writes nothing for a step any more.
 
     source:  where the state that is to be installed came from, such as "checkpoint"
     facts:   set before an audited rank starts, so that the checker can compare data and name parameters
@@ -44,7 +51,11 @@ class EventJournal:
         self._rank = rank
         self._position = settings.position
         self._audit = settings.audit
+        self._journals = None if settings.journal is None else top_folder(settings.journal)
         self._log = _open(settings)
+        self._is_whole = self._log is not None
+        self._entries = 0
+        self._look_for_loss()
         self._samples: SampleLog | None = None
         if settings.journal is not None and settings.position == 0:
             self._samples = SampleLog(settings.journal.parent, settings.replica)
@@ -59,14 +70,27 @@ class EventJournal:
     def _append(self, kind: str, *fields: object) -> None:
         """Append one entry. If the disk is full, the journal ends and the rank trains on, because all
         replicas may share that disk."""
-        if self._log is None:
+        if self._log is None or not (self._is_whole or kind in _OF_A_START):
             return
         try:
             self._log([kind, self._log.now(), *fields])
         except OSError as error:
             say(f"the journal of rank {self._who()[0]}/{self._position} ends: {error}")
-            self._log.close()
-            self._log = None
+            self._end()
+        self._entries += 1
+        if self._entries % _LOOK_ENTRIES == 0:
+            self._look_for_loss()
+
+    def _look_for_loss(self) -> None:
+        if self._is_whole and self._journals is not None and (loss := loss_in(self._journals)) is not None:
+            self._is_whole = False
+            if loss.is_of_store:
+                self._end()
+
+    def _end(self) -> None:
+        log, self._log, self._is_whole = self._log, None, False
+        if log is not None:
+            log.close()
 
     def _who(self) -> tuple[int, int, int]:
         me = self._rank.member.me
@@ -93,9 +117,8 @@ class EventJournal:
         """Record the start or end of ``job.pause()`` as a fault, so that the checker accepts a failed round
         and a period without steps.
         """
-        if self._log is not None and self._position == 0:
-            fault = {"kind": "script_pause", "replica": self._who()[0]}
-            self._log(["fault" if paused else "heal", self._log.now(), fault])
+        if self._is_whole and self._position == 0:
+            self._append("fault" if paused else "heal", {"kind": "script_pause", "replica": self._who()[0]})
 
     def _parts(self) -> None:
         if self.facts is not None and self.facts.parts:
@@ -110,7 +133,7 @@ class EventJournal:
 
     def computed(self, work: Work) -> None:
         """Record that all gradients of ``work`` are computed. This happens before its last bucket is sent."""
-        if self._log is not None:
+        if self._is_whole:
             if work.sample_digests:
                 self._write("samples", work.sample_digests)
             if (fed := work.fed) is not None:
@@ -129,7 +152,7 @@ class EventJournal:
 
     def reused(self, round: Round) -> None:
         work = self._device.gradients.work
-        if self._log is not None and work is not None:
+        if self._is_whole and work is not None:
             self._write("reused", round, _rows(self._device.gradients.launched), self._gradient_lists(work))
 
     def applied(
@@ -138,7 +161,7 @@ class EventJournal:
         """Return a function that records the update, to be called once the device holds the new state."""
         if self._samples is not None:
             self._samples.committed(plan, self._rank.member.me)
-        if self._log is None:
+        if not self._is_whole:
             return _nothing
         numbers = (list(scalars), plan.divisor, plan.lr_factor)
         contributing = self._rank.member.me in plan.contributors
@@ -199,7 +222,8 @@ def _open(settings: Settings) -> Journal | None:
     if limit_bytes < math.inf:
         old = f"{settings.replica}-{settings.position}-{settings.life - LIVES_KEPT}.log"
         delete_journal(settings.journal.with_name(old))
-    return Journal(settings.journal, limit_bytes)
+    loss = loss_in(top_folder(settings.journal))
+    return None if loss is not None and loss.is_of_store else Journal(settings.journal, limit_bytes)
 
 
 def _rows(ranges: Ranges) -> list[list[int]]:

@@ -40,6 +40,7 @@ from ftruntime.launch.ranks.warm_ranks import WarmRanks
 from ftruntime.launch.rules.join_deadline import LOOKS
 from ftruntime.limits import HANG_S, compile_cache_bytes, hang_seconds, notice_seconds
 from ftruntime.observe import inform, say, say_error
+from ftruntime.observe._uncheckable import copy_loss
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
 from ftruntime.step_count import StepCount
@@ -346,12 +347,15 @@ class Node:
             assert self._caches is not None, "only a node that serves its caches is told to copy"
             self._caches.copy_from(message.source)
         else:
-            self._order = message
+            earlier, self._order = self._order, message
             if self._own_folder is None:
                 self._own_folder = own_folder(message.job)
                 if self._own_folder:
                     self._report()  # the launcher may refuse it
-            self._follow(message)
+            if self._own_folder:
+                copy_loss(Path(self._own_folder, "journals"), message.loss)
+            if not (earlier and _only_adds_loss(earlier, message)):  # or its signal would be sent again
+                self._follow(message)
 
     # -- the ranks -----------------------------------------------------------------------------
 
@@ -506,3 +510,7 @@ class Node:
             self._loop.stop()
         elif self._order is not None:  # the next life may have been ordered while this one was ending
             self._follow(self._order)
+
+
+def _only_adds_loss(earlier: NodeOrder, order: NodeOrder) -> bool:
+    return earlier != order == msgspec.structs.replace(earlier, loss=order.loss)

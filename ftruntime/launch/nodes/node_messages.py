@@ -10,6 +10,7 @@ import msgspec
 from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Vitals
 from ftruntime.launch.ranks.local_ranks import JobSpec
+from ftruntime.observe._uncheckable import Loss
 from ftruntime.observe.holdup import Activity
 from ftruntime.placement import Place
 from ftruntime.protocol.ids import Position, Replica
@@ -114,6 +115,7 @@ class NodeOrder(msgspec.Struct, frozen=True, tag=True):
     assignment:  the ranks to run, or None for a spare
     signal:      the one that the action "interrupt" sends
     stops:       how often the ranks were found to hang, and told to save
+    loss:        why the job cannot be checked, for a node that does not see that in the launcher's folder
     """
 
     job: JobSpec
@@ -122,6 +124,7 @@ class NodeOrder(msgspec.Struct, frozen=True, tag=True):
     action: Action
     signal: int = 0
     stops: int = 0
+    loss: Loss | None = None
 
 
 class CopyCaches(msgspec.Struct, frozen=True, tag=True):

@@ -50,6 +50,7 @@ from ftruntime.launch.rules._cut_off import SUSPECT_S, CutOffHosts, Remedy
 from ftruntime.launch.rules._diagnosis import Diagnosis
 from ftruntime.launch.rules.blame import Charge
 from ftruntime.observe import inform, say, short
+from ftruntime.observe._uncheckable import Loss, loss_in
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.status_text import hosts_text
 from ftruntime.placement import Host, Place, is_scattered, place_replica
@@ -202,6 +203,7 @@ class NodePool:
         self.on_config: Callable[[], object] = lambda: None  # a node has sent the job's configuration
         self.resume_arguments: Callable[[], tuple[str, ...]] = tuple  # for the life that begins
         self.lacks_journals = False  # some node keeps them in a folder of its own
+        self._loss: Loss | None = None  # why nobody can read them
         self._loop = loop
         self._job = job
         self._store_port = store_port
@@ -586,6 +588,8 @@ class NodePool:
             )
         elif node.report.pids and (work := node.report.assignment) and self._has_returned(work.replica):
             order = NodeOrder(self._job, self._store_port, work, "notice")
+        if self._loss is not None and node.report.own_folder:
+            order = msgspec.structs.replace(order, loss=self._loss)
         if order != node.sent:
             node.sent = order
             node.connection.send(Frame(order))
@@ -714,6 +718,13 @@ class NodePool:
             if report.config:
                 self.on_config()
 
+    def _look_for_loss(self) -> None:
+        if self.lacks_journals and self._loss is None:
+            with contextlib.suppress(OSError):
+                self._loss = RUN_FOLDER.unless_stalled(lambda: loss_in(Path(self._job.folder, "journals")))
+            for node in list(self._nodes.values()) if self._loss is not None else ():
+                self._send(node)
+
     def _misfit(self, report: NodeReport) -> str:
         """Return why a node's torchrun line describes another job than the launcher's, or ""."""
         line = self._job.torchrun
@@ -810,6 +821,7 @@ class NodePool:
         long_ago = self._tick - SILENT_TICKS
         self._records.store_joined()
         self._records.refresh()
+        self._look_for_loss()
         for host in self._excluded():
             if (name := self._holders[host]) in self._busy and self._records[host].excluded_by == "operator":
                 reason = f"an operator has excluded host {host}"

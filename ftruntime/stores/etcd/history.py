@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import Any
 
 from ftruntime.protocol import store as s
@@ -35,6 +36,12 @@ def history(endpoints: Sequence[Endpoint], token: bytes, job: str) -> Iterator[t
             if seen >= last:
                 break
     line.close()
+
+
+def is_compacted(endpoints: Sequence[Endpoint]) -> bool:
+    """Whether etcd has dropped its first revision, at which ``history`` begins. Raises StoreUnavailable."""
+    with closing(Line(endpoints, 0)) as line:
+        return line.was(b"/", 1) is None
 
 
 def _events(line: Line, first: bytes, end: bytes, revision: int) -> Iterator[Any]:
