@@ -56,7 +56,7 @@ def status(where: str, job: str, as_json: bool, watch: bool, every: float, serve
     RUN is the folder of a job or a dry run, and also works after it has ended or died. STORE is the address
     of the job's coordination store, as in FTHSDP_STORE; put the job's token into FTHSDP_TOKEN.
 
-    Exit status: 0 the job is alive, has ended or was stopped; 1 it is dead or cannot be reached; 2 bad input.
+    Exit status: 0 the job is alive, has ended or was stopped; 1 it has failed or is unreachable; 2 bad input.
     """
     try:
         run = RunStatus(where, job)
@@ -71,7 +71,7 @@ def status(where: str, job: str, as_json: bool, watch: bool, every: float, serve
         print(f"fthsdp status: {error}", file=sys.stderr)
         sys.exit(1)
     print(json.dumps(found)) if as_json else Console().print(shown(found))
-    if "problem" in found and found["status"] in ("dead", "stalled"):
+    if found["status"] == "dead" or ("problem" in found and found["status"] == "stalled"):
         sys.exit(1)
 
 
@@ -137,8 +137,8 @@ def frame(found: dict[str, Any]) -> dict[str, Any]:
     states = [replica["state"] for replica in found["replicas"]]
     if found["status"] == "stalled":  # the plan still names its contributors, but they do not train
         states = ["waiting" if state == "up" else state for state in states]
-    if found["status"] in WELL_OVER:  # its processes are gone, as they should be
-        failed = _failed_for_good(found)
+    failed = _failed_for_good(found)
+    if failed or found["status"] in WELL_OVER:  # the other processes are gone, as they should be
         states = [state if replica in failed else FINISHED for replica, state in enumerate(states)]
     lost = [f"time lost: {text.lost_text(found)}"] if "time lost" in facts else []
     notes = text.Rows("Notes", [], [[line] for line in (*lost, *text.remarks(found))])
@@ -181,8 +181,9 @@ def shown(found: dict[str, Any]) -> Group:
 
 
 def _failed_for_good(found: dict[str, Any]) -> list[int]:
-    """Return the replicas of an ended job that the launcher has given up, and for which it has failed."""
-    rows = enumerate(found["replicas"] if found["status"] == "ended" else ())
+    """Return the replicas that the launcher has given up, if the job has trained its last step."""
+    has_finished = found.get("finished") and found["status"] in ("ended", "dead")
+    rows = enumerate(found["replicas"] if has_finished else ())
     return [replica for replica, row in rows if row.get("given_up")]
 
 

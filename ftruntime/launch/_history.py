@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -41,6 +41,17 @@ class Save(msgspec.Struct, frozen=True):
     time: float
 
 
+class Ending(msgspec.Struct, frozen=True):
+    """How a launch has ended, with the job at ``step``. ``reason`` is for people.
+
+    A launcher that is killed leaves the state "running", or "stopping" if it had been asked to stop.
+    """
+
+    state: Literal["running", "stopping", "ended", "stopped", "failed"]
+    reason: str = ""
+    step: Step = 0
+
+
 class History(msgspec.Struct, frozen=True):
     """What a job has been through since the Unix time at which it ``began``.
 
@@ -48,6 +59,7 @@ class History(msgspec.Struct, frozen=True):
     saves:     the checkpoints that the job can return to, the oldest first
     base:      the checkpoint from which a launcher without a store has continued the job
     launcher:  the host of the launcher, until that ends or has recorded why it will
+    ending:    of the latest launch; releases up to 0.10 record none, and drop that of an earlier launch
     """
 
     began: float
@@ -57,6 +69,7 @@ class History(msgspec.Struct, frozen=True):
     base: Save | None = None
     launcher: str = ""
     launches: int = 0
+    ending: Ending | None = None
 
     @property
     def newest_save(self) -> Save | None:
@@ -69,6 +82,10 @@ def read_history(folder: Path) -> History | None:
     except (OSError, ConfigError) as error:
         say(f"the job's earlier failures are not shown: {error}")
         return None
+
+
+def _shortened(reason: str) -> str:
+    return reason.encode(errors="replace")[:MAX_REASON_BYTES].decode(errors="ignore")
 
 
 class HistoryKeeper:
@@ -94,7 +111,12 @@ class HistoryKeeper:
             code = FailureCause.LOST_LAUNCHER
             self.add(JobFailure(at, WHOLE_JOB, code, reason, "restarted", step=step, hosts=(host,)))
         self.current = replace(self.current, launcher=host_name(), launches=self.current.launches + 1)
+        self.note_ending(Ending("running"))
         self.store()
+
+    def note_ending(self, ending: Ending) -> None:
+        """Replace the record of how this launch ends. ``store`` and ``end_launch`` write it."""
+        self.current = replace(self.current, ending=replace(ending, reason=_shortened(ending.reason)))
 
     def end_launch(self) -> None:
         self.current = replace(self.current, launcher="")
@@ -102,7 +124,7 @@ class HistoryKeeper:
 
     def add(self, failure: JobFailure) -> None:
         """Record ``failure``. Only ``store`` writes it, so that a restart does not wait for the disk."""
-        reason = failure.reason.encode(errors="replace")[:MAX_REASON_BYTES].decode(errors="ignore")
+        reason = _shortened(failure.reason)
         ranks, hosts, code = failure.ranks[:MAX_NAMED], failure.hosts[:MAX_NAMED], str(failure.code)
         failure = replace(failure, code=code, reason=reason, ranks=ranks, hosts=hosts)
         counts = self.current.counts | {code: self.current.counts.get(code, 0) + 1}

@@ -40,6 +40,7 @@ from ftruntime.observe.sample_log import describe_samples, log_failed_step
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import describe_saved, saved_step
+from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.protocol.store import View
 from ftruntime.step_count import Earlier
@@ -50,6 +51,7 @@ from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_ad
 from ftruntime.wire.ends import family
 
 from ._continuity import Continuity
+from ._history import Ending
 from ._resume import RECORDS, begin_launch, checked_words, next_arguments
 from ._store_history import watch_history
 from ._terms import Term
@@ -184,6 +186,7 @@ class LaunchedJob:
         )
         self._read_head = partial(read_head, store, key, options.job)
         self._was_signalled = False
+        self._asked_to_stop = self._gave_up = ""  # why; only what comes first is set
         self.loses_steps = False
         Connect(str(store), options.job, self._token).write(folder)
         # The store comes last, so that no error leaves it running.
@@ -317,7 +320,9 @@ class LaunchedJob:
             if self._succeeded() and self._supervisor.script.is_plain:
                 self._machine.families.release()
             self._undo_if_refused()
-            saved = self._what_is_saved()
+            head = self._last_head()
+            saved = self._what_is_saved(head)
+            self._launcher.history.note_ending(self._ending(head, saved))  # closing the launcher writes it
             failures = [*self._offer_skip(), *self._failures()]
             if summary := self._launcher.lost_time.summary():
                 inform(summary)
@@ -406,9 +411,7 @@ class LaunchedJob:
             )
 
     def _store_failed(self, reason: str) -> None:
-        say_error(f"the job has failed: its store is {reworded(reason)}")
-        if not self._supervisor.is_ending:
-            self._interrupted()
+        self._give_up(f"the job has failed: its store is {reworded(reason)}")
 
     # -- replicas ------------------------------------------------------------------------------
 
@@ -581,15 +584,22 @@ class LaunchedJob:
     def _end_if_stuck(self) -> None:
         needed = min(self._config.min_replicas, self._options.replicas)  # an earlier launch may have had more
         if why := self._supervisor.cannot_go_on(needed, self._loop.now()):
-            say_error(f"the job cannot go on: {why}")
-            self._interrupted()
+            self._give_up(f"the job cannot go on: {why}")
 
     # -- the end -------------------------------------------------------------------------------
+
+    def _give_up(self, reason: str) -> None:
+        say_error(reason)
+        if not self._supervisor.is_ending:
+            self._gave_up = reason
+            self._interrupted()
 
     def _superseded(self, host: str) -> None:
         """End at once, and leave the nodes to the next launcher. That one waits for a last save."""
         if not (self._supervisor.is_ending or self._is_superseded):
-            say_error(f"a launcher on {host} has taken over the job in {self._checkpoints}, so this one ends")
+            reason = f"a launcher on {host} has taken over the job in {self._checkpoints}, so this one ends"
+            say_error(reason)
+            self._launcher.history.note_ending(Ending("failed", reason, self._launcher.step))
             self._is_superseded = True
             self._loop.stop()
 
@@ -598,8 +608,12 @@ class LaunchedJob:
         is_first = not self._supervisor.is_ending
         if insists or is_first:
             self._interrupted(number)
-        if is_first and number != signal.SIGINT:
-            self._record_preemption(f"the launcher got {signal.Signals(number).name}")
+        if is_first:
+            self._asked_to_stop = reason = f"the launcher got {signal.Signals(number).name}"
+            self._launcher.history.note_ending(Ending("stopping", reason, self._launcher.step))
+            if number != signal.SIGINT:
+                self._record_preemption(reason)
+            self._launcher.history.store()
 
     def _record_preemption(self, reason: str) -> None:
         """Store the record at once, because a scheduler may kill the launcher before the ranks have saved."""
@@ -656,14 +670,31 @@ class LaunchedJob:
             f"If they are the cause, run `fthsdp tell {shlex.quote(str(folder))} skip {step}` and relaunch"
         ]
 
-    def _what_is_saved(self) -> list[str]:
+    def _ending(self, head: Head | None, saved: list[str]) -> Ending:
+        """Judge this launch. Exit status 1 does not tell a job that has failed from one that was stopped."""
+        step = head.end.step if head else self._launcher.step
+        asked = self._asked_to_stop
+        if head and head.finished and head.steering.goal is not None:
+            asked = "fthsdp tell has stopped the job"
+        elif self._succeeded():
+            return Ending("ended", "", step)
+        # A replica that trained the last step and is given up has failed after the loop, as in an export.
+        last = {member.replica for member in head.end.contributors} if head and head.finished else set()
+        if asked and not (self._gave_up or self.loses_steps or last.intersection(self._given_up())):
+            return Ending("stopped", asked, step)
+        reasons = [*(saved if self.loses_steps else ()), self._gave_up, *self._failures()]
+        return Ending("failed", "\n".join(filter(None, reasons)), step)
+
+    def _last_head(self) -> Head | None:
+        if self._supervisor.script.is_plain:
+            self._read_head()  # gives the store time to keep the last reports, before it is killed
+            return None
+        return None if self._never_joined() else self._read_head() or self._launcher.head
+
+    def _what_is_saved(self, head: Head | None) -> list[str]:
         """Return a line that tells the user which step is saved, or [] if the job has no head. Also set
         ``loses_steps`` if the job should have saved its newest step and has not, and keep a finished
         job's checkpoint."""
-        if self._supervisor.script.is_plain:
-            self._read_head()  # gives the store time to keep the last reports, before it is killed
-            return []
-        head = None if self._never_joined() else self._read_head() or self._launcher.head
         if head is None:
             return []
         run = folder_of(self._checkpoints, head.chain[0].lineage)

@@ -15,7 +15,7 @@ from ftruntime.checkpoints.catalogue import RECORDED
 from ftruntime.observe import Report
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.report import JOB, STOPPED
-from ftruntime.observe.status import DOWN, goodput, status
+from ftruntime.observe.status import DOWN, UP, goodput, status
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.record import Stance
 from ftruntime.protocol.store import View
@@ -24,7 +24,7 @@ from ftruntime.stores.claim import is_claimed
 from ftruntime.stores.durable import LOG
 from ftruntime.stores.query import CONNECT, Connect, Unreachable, connect, look
 
-from ._history import read_history
+from ._history import Ending, History, read_history
 from .lost_time import read_totals
 from .nodes.host_records import HostRecords
 
@@ -45,19 +45,30 @@ class RunStatus:
     def read(self) -> dict[str, Any]:
         """Return the job's current status. If the store does not answer, read the run's files instead and add
         the key "problem". Raises Unreachable if there are no such files."""
+        history = None if self.folder is None else read_history(self.folder / "lives")
         try:
             at = self._connection()
             if at is None:
                 raise Unreachable(f"{self.folder}/{CONNECT} cannot be read, so the store was not asked")
             found = look(at)
         except Unreachable as error:
-            found = self._from_files(error)
-        if found.get("finished") and found["status"] in ("running", "ended", DEAD):
-            found["status"] = "ended" if found["stops_after"] is None else "stopped"
+            found = self._from_files(error, history)
+        if history and history.ending and self._is_ended_by(history.ending, found):
+            _show_ending(history.ending, found)
+        elif found.get("finished") and found["status"] in ("running", "ended", DEAD):
+            found["status"] = _how_it_finished(found)
         _notice_silence(found)
         if self.folder is not None:
             self._add_from_folder(self.folder, found)
         return found
+
+    def _is_ended_by(self, ending: Ending, found: dict[str, Any]) -> bool:
+        """Whether the launcher's record is the last word. An external store outlives the launcher, and ranks
+        on nodes or another launcher may train on with it."""
+        if found["status"] == DEAD:  # the store and the launcher are gone
+            return True
+        is_final = ending.state not in ("running", "stopping") and found["step"] <= ending.step
+        return is_final and self.folder is not None and not is_claimed(self.folder)
 
     def _connection(self) -> Connect | None:
         """Read the store's address each time, because a job that is launched again gets another port."""
@@ -70,23 +81,21 @@ class RunStatus:
         self.job = at.job
         return at
 
-    def _from_files(self, error: Unreachable) -> dict[str, Any]:
+    def _from_files(self, error: Unreachable, history: History | None) -> dict[str, Any]:
         if self.folder is None or not (self.folder / "store" / LOG).exists():
             raise error
         try:
             view, reports, written, served = at_rest.remains(self.folder / "store")
         except (OSError, DamagedLog) as unreadable:
             raise Unreachable(f"{error}; and its log cannot be read: {unreadable}") from None
-        reports = _with_history(reports, self.folder)
+        reports = _with_history(reports, history)
         found: dict[str, Any] = {"job": self.job, "problem": str(error), "heard": written}
         if served:
             return found | status(view, reports)
         if is_claimed(self.folder):  # by the launcher, which starts the store again
             return found | status(view, reports) | {"status": "stalled"}
         found |= status(msgspec.structs.replace(view, leased=()), reports)
-        found |= {"status": _how_it_ended(view, reports), "waits": [], "spares": None}
-        for replica in found["replicas"] if found.get("plain") else ():
-            replica["state"] = DOWN
+        _show_as_over(found, DEAD if history and history.ending else _how_it_ended(view, reports))
         return found
 
     @staticmethod
@@ -107,10 +116,10 @@ class RunStatus:
                     saved.update(time=recorded_at, age_seconds=max(0.0, time.time() - recorded_at))
 
 
-def _with_history(reports: Iterable[Report], folder: Path) -> tuple[Report, ...]:
+def _with_history(reports: Iterable[Report], history: History | None) -> tuple[Report, ...]:
     """Add the launcher's stored history to ``reports``, whose store may have ended before it heard of all."""
     by_key = {report.key: report for report in reports}
-    if (history := read_history(folder / "lives")) is not None:
+    if history is not None:
         job = by_key.get((JOB, -1)) or Report(JOB, -1, 0, 0.0, "")
         saved = (save.name, save.time) if (save := history.newest_save) else None
         by_key[job.key] = msgspec.structs.replace(
@@ -128,9 +137,37 @@ def _notice_silence(found: dict[str, Any]) -> None:
             found["waits"].append(f"no replica has reported for {silent_s:.0f} s")
 
 
+def _show_as_over(found: dict[str, Any], state: str) -> None:
+    found |= {"status": state, "waits": [], "spares": None}
+    for replica in found["replicas"] if found.get("plain") else ():
+        replica["state"] = DOWN
+
+
+def _show_ending(ending: Ending, found: dict[str, Any]) -> None:
+    """Give ``found`` the state and the reason that its launcher has recorded."""
+    if ending.state == "stopping":  # a scheduler has killed the launcher while the ranks saved
+        saved = found.get("saved") or {"step": 0}
+        state = "stopped" if found.get("plain") or saved["step"] >= found["step"] else DEAD
+        reason = f"{ending.reason}, and was then killed"
+    else:
+        state, reason = ending.state if ending.state in ("ended", "stopped") else DEAD, ending.reason
+    _show_as_over(found, state)
+    if reason:
+        found["ending"] = reason
+
+
+def _how_it_finished(found: dict[str, Any]) -> str:
+    """Classify a job that has trained its last step, if no launcher has recorded how it ended."""
+    if found["stops_after"] is not None:
+        return "stopped"
+    replicas = found["replicas"]
+    has_failed = any(one.get("given_up") for one in replicas) and all(one["state"] != UP for one in replicas)
+    return DEAD if has_failed else "ended"
+
+
 def _how_it_ended(view: View, reports: Iterable[Report]) -> str:
-    """Classify a job that no longer runs: "stopped" if it saved its state when asked to terminate, "ended" if
-    all its replicas exited successfully, and otherwise "dead"."""
+    """Classify a job whose launcher, of release 0.10 or earlier, has not recorded how it ended: "stopped" if
+    it saved its state on a signal, "ended" if all its replicas exited successfully, and otherwise "dead"."""
     failures = next((report.records for report in reports if report.source == JOB), ())
     if _has_saved_on_notice(view, failures[-1] if failures else None):
         return "stopped"

@@ -72,7 +72,9 @@ def hosts_text(hosts: list[str], count: int) -> str:
 def alerts(found: Found) -> list[str]:
     """Return a line for each thing that is wrong now, the most basic first."""
     lines = [found.get("disk", "")]
-    if "heard" in found:
+    if found.get("status") == "dead" and found.get("ending"):
+        lines += found["ending"].splitlines()
+    elif "heard" in found:
         since = f"{moment(found['heard'])}, {duration(time.time() - found['heard'])} ago"
         if found["status"] == "dead":
             lines.append(f"the job's store and launcher are gone; the last sign of life was at {since}")
