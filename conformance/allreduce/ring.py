@@ -14,7 +14,7 @@ import torch
 from conformance.broken import Broken, cut
 from ftruntime.protocol.errors import ErrorReport
 from ftruntime.protocol.ids import MemberId
-from ftruntime.seams import AllReduce, Failure, Summing
+from ftruntime.seams import AllReduce, Failure, OffersSumBuffers, Summing
 
 Join: TypeAlias = Callable[[MemberId, str], AllReduce]
 Sums: TypeAlias = list[torch.Tensor]
@@ -73,6 +73,7 @@ class Ring:
         self._cards: dict[MemberId, bytes] = {}
         self._met: dict[MemberId, set[MemberId]] = {}
         self._history: list[str] = []
+        self.said_whole: set[tuple[MemberId, int]] = set()  # (member, round) of each ``Failure.whole``
         try:
             for me in self.ids:
                 self._add(me, join)
@@ -100,9 +101,23 @@ class Ring:
         old = self.ids[replica]
         new = MemberId(replica, old.incarnation + 1)
         self.note(f"{old} ends and returns as {new}")
-        self._remove(old)
+        if old in self._callers:
+            self._remove(old)
         self._add(new, join or self.join)
         self.ids = tuple(new if me == old else me for me in self.ids)
+
+    def end(self, replica: int) -> None:
+        """Close the back end of ``replica``. The others still get its card."""
+        self.note(f"{self.ids[replica]} ends")
+        self._remove(self.ids[replica])
+
+    def with_offered_sums(self, me: MemberId, request: Summing) -> Summing:
+        """Return ``request`` with the buffers that the back end of ``me`` offers for its sums, if any."""
+        back_end = self.all[me]
+        if not isinstance(back_end, OffersSumBuffers):
+            return request
+        offered = self._callers[me].submit(partial(back_end.sum_buffers, request.sizes)).result(BOUND_S)
+        return request._replace(sums=offered or request.sums)
 
     def requests(self, grads: dict[MemberId, Sums], **more: Any) -> dict[MemberId, Summing]:
         """Build the next all-reduce request for each member in ``grads``. ``more`` sets further fields."""
@@ -154,6 +169,8 @@ class Ring:
             back_end.all_reduce(request)
         except Failure as failure:
             self._met[me] = set()
+            if failure.whole:
+                self.said_whole.add((me, request.round))
             return failure.report
         except Exception as error:
             if isinstance(error, AttributeError) and error.obj is back_end:

@@ -11,12 +11,14 @@ skipped and it cannot be certified.
 
 from __future__ import annotations
 
+import gc
 import inspect
+import itertools
 import math
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import ExitStack, closing
 from functools import partial
@@ -30,14 +32,14 @@ from hypothesis import strategies as st
 from conformance.broken import Broken, Misuse, hold
 from conformance.examples import for_all
 from conformance.processes import Pool
-from conformance.suite import Conformance, needs
+from conformance.suite import DOES_NOT_APPLY, Conformance, needs
 from ftruntime.protocol.config import Ftar, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError, ErrorClass, ErrorReport
 from ftruntime.protocol.ids import MemberId
-from ftruntime.seams import AllReduce
+from ftruntime.seams import AllReduce, Summing
 
 from .remote import RemoteMember
-from .ring import BOUND_S, PROGRESS, STALE, Join, Outcomes, Ring, RoundFailed, total
+from .ring import BOUND_S, PROGRESS, STALE, Join, Outcomes, Ring, RoundFailed, Sums, total
 
 LENGTHS: Final = ((1,), (0, 3), (7, 64, 1), (1000,), (333, 2))
 DELAY_S: Final = 0.2  # long enough to expose a back end that does not wait
@@ -45,6 +47,8 @@ PROMPT_S: Final = 1.0  # within which a round ends once it is given up
 LONGER: Final = (1, 3, 9)  # multiples of ``timeout_s`` with which a test of failures is tried
 FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 GRADIENT: Final = 6  # the guarantee
+LONG: Final = 20_011  # elements of a bucket that a back end may treat otherwise than a short one
+POLLS: Final = (0, 1, 2, 3, 5, 8, 13, 34, 89)  # calls of ``given_up`` after which a member gives up
 
 
 class _DeviceEvent(threading.Event):
@@ -117,7 +121,7 @@ class AllReduceConformance(Conformance):
 
     # -- sums ------------------------------------------------------------------------------------
 
-    @pytest.mark.parametrize("lengths", [*LENGTHS, (20_011,)], ids=str)
+    @pytest.mark.parametrize("lengths", [*LENGTHS, (LONG,)], ids=str)
     def test_g6_a_sum_is_that_of_all_members(self, ring: Ring, lengths: tuple[int, ...]) -> None:
         ring.check(self._everyone, lengths)
 
@@ -125,24 +129,33 @@ class AllReduceConformance(Conformance):
     def test_g6_bfloat16(self, join: Join) -> None:
         with closing(self._ring(join, "bfloat16")) as ring:
             ring.check(self._everyone, (9, 100))
+            self._same_bits(ring, torch.randn(self.members, 500, generator=self._chance()))
 
     @needs("float16")
     def test_g6_float16(self, join: Join) -> None:
         with closing(self._ring(join, "float16")) as ring:
             ring.check(self._everyone, (9, 100))
+            self._same_bits(ring, torch.randn(self.members, 500, generator=self._chance()))
 
     @pytest.mark.randomised
     def test_g4_all_members_have_the_same_bits(self, ring: Ring) -> None:
         """Sum numbers of many magnitudes, which expose another order of summing or a loss of precision."""
-        chance = torch.Generator().manual_seed(self.seed)
-        shape = (self.members, 500)
-        values = torch.randn(shape, generator=chance) * 10.0 ** torch.randint(-6, 6, shape, generator=chance)
+        chance = self._chance()
+        for shape in ((self.members, 500), (self.members, LONG)):
+            magnitudes = 10.0 ** torch.randint(-6, 6, shape, generator=chance)
+            self._same_bits(ring, torch.randn(shape, generator=chance) * magnitudes)
+
+    def _chance(self) -> torch.Generator:
+        return torch.Generator().manual_seed(self.seed)
+
+    def _same_bits(self, ring: Ring, values: torch.Tensor) -> None:
+        values = values.to(ring.dtype)
         found = ring.reduce({me: [row] for me, row in zip(ring.ids, values, strict=True)})
         first = found[ring.ids[0]]
         sums = [] if isinstance(first, ErrorReport) else first
         ring.expect(found, sums)
         exact = values.double().sum(0)
-        rounding = self.members * torch.finfo(torch.float32).eps * values.abs().sum(0)  # in any order
+        rounding = self.members * torch.finfo(ring.dtype).eps * values.double().abs().sum(0)  # in any order
         for at in (~((sums[0] - exact).abs() <= rounding)).nonzero().flatten().tolist():
             raise Broken(f"{exact[at]:.9g} but for rounding", f"{sums[0][at]:.9g}", guarantee=GRADIENT)
 
@@ -191,6 +204,58 @@ class AllReduceConformance(Conformance):
         event.set()
         ring.expect(ring.finish(started), total(grads))
 
+    def test_g6_sums_are_not_written_before_their_memory_is_free(self, ring: Ring) -> None:
+        """On a GPU, the last update may still read that memory until the event ``Summing.begins``."""
+        self._needs_host_events()
+        grads = ring.whole(self._everyone, (100, 7))
+        requests, busy, event = ring.requests(grads), ring.ids[1], _DeviceEvent()
+        requests[busy] = requests[busy]._replace(begins=event)
+        ring.note(f"the sums of {busy} may be written only later (Summing.begins)")
+        started = ring.start(requests)
+        time.sleep(DELAY_S)
+        is_untouched = _is_stale(requests[busy])
+        event.set()
+        found = ring.finish(started)
+        hold(is_untouched, "sums are written only after Summing.begins", f"those of {busy} were before")
+        ring.expect(found, total(grads))
+
+    def test_g8_a_member_that_waits_for_news_also_watches_the_device(self, ring: Ring) -> None:
+        """``Summing.news`` is set when a gradient is launched, but not when the device completes it."""
+        self._needs_host_events()
+        grads, over = ring.whole(self._everyone, (100, 7)), threading.Event()
+        requests, late = ring.requests(grads, given_up=over.is_set), ring.ids[1]
+        news, event = threading.Event(), _DeviceEvent()
+        events: list[_DeviceEvent | None] = []
+        requests[late] = requests[late]._replace(events=events, news=news)
+        ring.note(f"{late} is given Summing.news, and its device completes bucket 1 later")
+        started = ring.start(requests)
+        for launched in (None, event):
+            events.append(launched)
+            news.set()
+            time.sleep(DELAY_S)
+        event.set()
+        if wait(started.values(), self.patience_s).not_done:
+            over.set()
+            news.set()
+            raise Broken("a round ends once all gradients are complete", "a member waits on")
+        ring.expect(ring.finish(started), total(grads))
+
+    def _needs_host_events(self) -> None:
+        if self.device != "cpu":
+            pytest.skip(f"{DOES_NOT_APPLY}a back end on a GPU may hand an event to a stream")
+
+    def test_g6_sums_stay_as_they_are_during_later_rounds(self, ring: Ring) -> None:
+        """A recovering replica holds the sums of several rounds, also in those that ``sum_buffers`` gave."""
+        held: list[tuple[dict[MemberId, Summing], Sums]] = []
+        for _ in range(6):
+            grads = ring.whole(self._everyone, (1000, 7))
+            requests = {me: ring.with_offered_sums(me, one) for me, one in ring.requests(grads).items()}
+            ring.expect(ring.finish(ring.start(requests)), total(grads))
+            held.append((requests, total(grads)))
+        ring.note("the sums of all these rounds are read again")
+        for requests, expected in held:
+            ring.expect({me: ring.sums_in(one) for me, one in requests.items()}, expected)
+
     @pytest.mark.randomised
     def test_g6_members_come_and_go(self, ring: Ring, join: Join) -> None:
         """Check all-reduces among random subsets of the members.
@@ -226,6 +291,14 @@ class AllReduceConformance(Conformance):
             ring.expect(ring.finish(started), expected)
             for me in lacking:
                 raise Broken("both members have the sums when the first returns", f"{me} had not")
+        for _ in range(10):
+            grads = ring.whole(self._everyone, (300, 7))
+            requests, expected = ring.requests(grads), total(grads)
+            started = ring.start(requests)
+            wait(started.values(), BOUND_S, FIRST_COMPLETED)
+            holders = _holders(ring, requests, expected)
+            ring.expect(ring.finish(started), expected)
+            hold(len(holders) > 1, "two members have the sums when the first returns", f"{len(holders)} had")
 
     # -- failures --------------------------------------------------------------------------------
 
@@ -254,6 +327,127 @@ class AllReduceConformance(Conformance):
         wait(started.values(), 1.2 * ring.timeout_s, FIRST_COMPLETED)
         events.append(None)
         ring.expect(ring.finish(started), total(grads))
+
+    def test_g8_a_backward_pass_may_take_longer_than_the_timeout(self, join: Join) -> None:
+        """A round begins with its step. A member's timeouts start only once its own gradient is ready."""
+        if not _takes_timeout(join):
+            self._needs_factory()
+        self._with_short_timeout(join, self._computing)
+
+    def _computing(self, ring: Ring) -> None:
+        ring.check(self._everyone, (100,))
+        grads = ring.whole(self._everyone, (100,))
+        events: list[None] = []
+        started = ring.start(ring.requests(grads, events=events))
+        ring.note("the gradients of all members take longer than timeouts.chunk")
+        wait(started.values(), 1.2 * ring.timeout_s, FIRST_COMPLETED)
+        events.append(None)
+        ring.expect(ring.finish(started), total(grads))
+
+    def test_g10_a_member_gives_up_while_it_waits_for_its_own_gradient(self, ring: Ring) -> None:
+        """A backward pass that is aborted never delivers its last buckets, also in a ring of one."""
+        for numbers in (self._everyone, [0]):
+            ring.check(numbers, (100, 7))
+            over, news = threading.Event(), threading.Event()
+            events: list[None] = [None]
+            requests = ring.requests(ring.whole(numbers, (100, 7)), given_up=over.is_set, events=events)
+            requests[ring.ids[0]] = requests[ring.ids[0]]._replace(news=news)
+            ring.note("bucket 1 never comes, and the round is given up")
+            started = ring.start(requests)
+            time.sleep(DELAY_S)
+            over.set()
+            news.set()
+            is_stuck = wait(started.values(), LONGER[-1] * PROMPT_S).not_done
+            if is_stuck:
+                events.append(None)
+                news.set()
+            found = ring.finish(started)
+            hold(not is_stuck, "a round ends once Summing.given_up returns True", "a member waits on")
+            _all_failed(found)
+
+    def test_g6_a_round_that_failed_halfway_is_retried_with_the_same_gradients(self, join: Join) -> None:
+        """The others retry without a late member, whose last bucket then arrives in the failed round."""
+        self._with_short_timeout(join, self._retried)
+
+    def _retried(self, ring: Ring) -> None:
+        ring.check(self._everyone, (1000, 300, 7))
+        grads, over, ends = ring.whole(self._everyone, (1000, 300, 7)), threading.Event(), threading.Event()
+        failed, late = ring.requests(grads, given_up=over.is_set), ring.ids[1]
+        its_events: list[None] = [None, None]
+        ring.note(f"bucket 2 of {late} is late, and the others give the round up")
+        with ExitStack() as stack:
+            stack.callback(ends.set)
+            lagging = ring.start({late: failed.pop(late)._replace(events=its_events, given_up=ends.is_set)})
+            started = ring.start(failed)
+            time.sleep(DELAY_S)
+            over.set()
+            _all_failed(ring.finish(started))
+            _hold_not_whole(ring, failed)
+            del grads[late]
+            events: list[None] = [None, None]
+            retry = ring.requests(grads, events=events)
+            ring.note(f"they use the memory of the failed round's gradients, and bucket 2 of {late} comes")
+            started = ring.start({me: one._replace(grads=failed[me].grads) for me, one in retry.items()})
+            its_events.append(None)
+            time.sleep(DELAY_S)
+            events.append(None)
+            found = ring.finish(started)
+        ring.finish(lagging)
+        ring.expect(found, total(grads))
+        ring.check(self._everyone, (1000, 300, 7))
+
+    def test_g11_whenever_a_member_gives_up_no_member_has_wrong_sums(self, join: Join) -> None:
+        """Some members may finish a round that fails for others, and the job may then commit their sums."""
+        self._with_short_timeout(join, self._given_up_at_any_time)
+
+    def _given_up_at_any_time(self, ring: Ring) -> None:
+        for number, polls in enumerate(POLLS):
+            self._resume(ring)
+            grads, over = ring.whole(self._everyone, (1000, 7)), threading.Event()
+            requests, quitter = ring.requests(grads, given_up=over.is_set), ring.ids[number % self.members]
+            answers = itertools.chain(itertools.repeat(False, polls), itertools.repeat(True))
+            requests[quitter] = requests[quitter]._replace(given_up=answers.__next__)
+            ring.note(f"{quitter} gives up after {polls} calls of Summing.given_up, and then the others")
+            started = ring.start(requests)
+            ring.finish({quitter: started[quitter]})
+            over.set()
+            found, expected = ring.finish(started), total(grads)
+            done: Outcomes = {me: sums for me, sums in found.items() if not isinstance(sums, ErrorReport)}
+            _all_failed({me: report for me, report in found.items() if me not in done})
+            ring.expect(done, expected)
+            holders = _holders(ring, requests, expected)
+            _hold_not_whole(ring, found.keys() - holders)
+            for me in done:
+                hold(len(holders) > 1, f"a second member has the sums, since {me} has returned", "none has")
+
+    def _resume(self, ring: Ring) -> None:
+        """Run a round, and a second if it fails. That may happen, because a member that has finished the
+        last round cannot know that another has closed its connections."""
+        grads, over = ring.whole(self._everyone, (1000, 7)), threading.Event()
+        started = ring.start(ring.requests(grads, given_up=over.is_set))
+        for first in wait(started.values(), BOUND_S, FIRST_COMPLETED).done:
+            if isinstance(first.result(), ErrorReport):
+                over.set()
+        found = ring.finish(started)
+        done: Outcomes = {me: sums for me, sums in found.items() if not isinstance(sums, ErrorReport)}
+        ring.expect(done, total(grads))
+        if len(done) < len(found):
+            ring.check(self._everyone, (1000, 7))
+
+    def test_g10_a_member_may_have_died_before_the_others_meet_it(self, join: Join) -> None:
+        """Its card then leads nowhere, which is a Failure of the round, and must not end the others."""
+        self._with_short_timeout(join, self._never_met)
+
+    def _never_met(self, ring: Ring) -> None:
+        ring.check(self._everyone, (100,))
+        ring.restart(1)
+        ring.end(1)
+        dead, deadline = ring.ids[1], time.monotonic() + DELAY_S
+        grads = ring.whole(self._everyone, (100,))
+        _all_failed(ring.reduce(grads, [dead], lambda: time.monotonic() > deadline))
+        ring.check([number for number in self._everyone if number != 1], (100,))
+        ring.restart(1)
+        ring.check(self._everyone, (100,))
 
     def test_g10_a_round_that_is_given_up_ends_and_leaves_nothing(self, join: Join) -> None:
         """When a round is abandoned because a member failed, data in flight must not reach the next sums."""
@@ -382,6 +576,53 @@ class AllReduceConformance(Conformance):
 
         before, after = rounds(4), rounds(16)
         hold(after <= before + self.members, f"about {before} open descriptors", f"{after}, 16 rounds later")
+
+    def test_g12_failed_rounds_leave_no_descriptors(self, join: Join) -> None:
+        self._with_short_timeout(join, self._failed_often)
+
+    def _failed_often(self, ring: Ring) -> None:
+        def fail() -> None:
+            deadline = time.monotonic() + DELAY_S / 4
+            grads = ring.whole(self._everyone, (20,))
+            _all_failed(ring.reduce(grads, [ring.ids[1]], lambda: time.monotonic() > deadline))
+            ring.check(self._everyone, (20,))
+
+        self._hold_descriptors(fail, "failed rounds", ring.timeout_s)
+
+    def test_g12_a_closed_back_end_leaves_no_descriptors(self, join: Join) -> None:
+        def use() -> None:
+            with closing(self._ring(join)) as ring:
+                ring.check(self._everyone, (20,))
+
+        self._hold_descriptors(use, "closed rings", self.timeout_s)
+
+    def _hold_descriptors(self, act: Callable[[], None], what: str, timeout_s: float) -> None:
+        """Raise Broken if each ``act`` leaves a descriptor open. A library may keep some until a timeout."""
+        act()
+        before, times = psutil.Process().num_fds(), 2 * self.members
+        for _ in range(times):
+            act()
+        end = time.monotonic() + 3 * timeout_s
+        while (after := psutil.Process().num_fds()) >= before + times:
+            came = f"{after}, {times} {what} later"
+            hold(time.monotonic() < end, f"about {before} open descriptors", came)
+            time.sleep(DELAY_S)
+            gc.collect()
+
+
+def _is_stale(request: Summing) -> bool:
+    return all(bool((buffer == STALE).all()) for buffer in request.sums)
+
+
+def _hold_not_whole(ring: Ring, lacking: Iterable[MemberId]) -> None:
+    for me in lacking:
+        says_whole = (me, ring.round) in ring.said_whole
+        hold(not says_whole, "Failure.whole only with the sums of all buckets", f"{me} says so without")
+
+
+def _holders(ring: Ring, requests: dict[MemberId, Summing], expected: Sums) -> set[MemberId]:
+    """Return the members whose buffers now hold the sums ``expected``."""
+    return {me for me, one in requests.items() if all(map(torch.equal, ring.sums_in(one), expected))}
 
 
 def _takes_timeout(join: Join) -> bool:

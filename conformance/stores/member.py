@@ -209,13 +209,14 @@ class Place:
         self._members: list[Member] = []
         self._asked: list[Asked] = []
 
-    def member(self, endpoint: Endpoint | None = None, watches: bool = True) -> Member:
-        """Connect a new client to the store, or to a relay at ``endpoint``, and return it."""
+    def member(self, endpoint: Endpoint | None = None, watches: bool = True, waits: bool = True) -> Member:
+        """Connect a new client to the store, or to a relay at ``endpoint``, and return it. Without ``waits``
+        it may still be connecting."""
         at = endpoint or self.served.endpoint
         member = Member(self.loop, self.served.connect, at, self._patience_s, self._asked, watches)
         self._members.append(member)
         try:
-            member.until(lambda: member.client.up, "a connection to the store")
+            member.until(lambda: member.client.up or not waits, "a connection to the store")
         except Broken:
             if len(self._members) > 1:
                 raise

@@ -14,9 +14,11 @@ To test your own store::
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import operator
 import os
+import random
 import signal
 import socket
 import sys
@@ -29,17 +31,21 @@ from typing import Any, ClassVar, Final
 import pytest
 
 from conformance.broken import Broken, Misuse, cut, difference, hold
-from conformance.processes import Pool, Unsendable, packed, results
+from conformance.processes import Pool, Process, ProcessFailed, Unsendable, packed, results
 from conformance.suite import NOT_RUN, RUN_AGAIN, Conformance, needs
 from ftruntime.observe import Report
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.head import Head, successor
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.registry import genesis, register
-from ftruntime.stores import Client, RankEndpoint
+from ftruntime.stores import Client, RankEndpoint, ThreadedClient
 from ftruntime.wire import Endpoint
 
 from . import describe
+from ._kills import SURVIVOR, Site, Traced, connect_victim, hold_whole, moment, write_turn
+from ._reports import hold_looked, reports
+from ._watching import BusyWriter
 from .machine import hold_against_register
 from .member import AGAIN_S, Member, Place, Served, no_server
 from .relay import Relay
@@ -50,6 +56,11 @@ SWAPS: Final = 2000  # of members that swap at once, within ``SWAPS_S``
 SWAPS_S: Final = 60.0  # only a very slow store is asked less often
 PAUSE_S: Final = 5.0  # for which a process is stopped at most: it may hold a lock
 PENDING: Final = 300  # changes in a burst that a watcher must receive
+BEGINNINGS: Final = 15  # times that watches begin during writes, within ``TRIES_S``
+KILLS: Final = 60  # of writers, at most, and within ``TRIES_S``
+TIMED_KILLS: Final = 10  # of them, at random times
+TRIES_S: Final = 30.0  # only a slow store is tried less often
+BLOCKED_S: Final = 5.0  # a call that takes longer has waited for the store
 
 
 class ConsensusStoreConformance(Conformance):
@@ -162,6 +173,14 @@ class ConsensusStoreConformance(Conformance):
         assert lost.order == stands.order
         equal(member.ask(cas(lost, following(lost, 2))), s.CasDone(False, stands))
 
+    def test_g3_a_store_that_lost_its_data_takes_only_a_rebuilt_head(self, place: Place) -> None:
+        """A swap from before the loss must be refused. The replicas then write their head in a new epoch."""
+        member, (_, before, late) = place.member(), heads(3)
+        equal(member.ask(cas(before, late)), s.CasDone(False, None))
+        rebuilt = successor(before, epoch=before.epoch + 1)
+        equal(member.ask(cas(None, rebuilt)), s.CasDone(True, rebuilt))
+        equal(member.ask(cas(late, successor(late))), s.CasDone(False, rebuilt))
+
     def test_g3_a_large_head_comes_through(self, place: Place) -> None:
         big = JobConfig(replicas=1000, ranks_per_replica=1)
         head = genesis(big)
@@ -268,6 +287,24 @@ class ConsensusStoreConformance(Conformance):
         watcher.heard([s.LeaseChanged(MemberId(1, 1), False)])
         equal(member.read().leased, ())
 
+    def test_g8_the_lease_of_a_member_that_is_gone_ends_and_can_begin_again(self, place: Place) -> None:
+        """Leases exist to show a death, so the store cannot leave it to their holders to end them."""
+        holder, watcher, lease = place.member(), place.member(), MemberId(0, 1)
+        holder.ask(s.Renew(lease, 0.5))
+        holder.client.close()
+        watcher.heard([s.LeaseChanged(lease, True), s.LeaseChanged(lease, False)])
+        watcher.changes.clear()
+        equal(watcher.ask(s.Renew(lease, TTL)), s.Renewed(False))
+        watcher.heard([s.LeaseChanged(lease, True)])
+
+    @needs("durable")
+    def test_g8_a_lease_still_ends_after_a_restart_of_the_store(self, place: Place) -> None:
+        member, lease = place.member(), MemberId(0, 1)
+        member.ask(s.Renew(lease, 1.0))
+        member.heard([s.LeaseChanged(lease, True)])
+        place.restart()
+        member.heard([s.LeaseChanged(lease, False)])
+
     def test_g8_a_lease_that_is_renewed_does_not_end(self, place: Place) -> None:
         member, watcher = place.members(2)
         for life in range(1, 10):
@@ -323,8 +360,7 @@ class ConsensusStoreConformance(Conformance):
         member = place.member()
         member.ask(s.Put(record(0, 1)))
         member.heard([s.RecordChanged(record(0, 1))])
-        others = sorted(thread.name for thread in member.threads - {threading.current_thread()})
-        hold(not others, "callbacks are passed to loop.call", f"they were called on {', '.join(others)}")
+        _hold_on_loop(member)
 
     def test_g8_a_client_that_does_not_watch_is_served(self, place: Place) -> None:
         """A client without a watch must be served: launchers use one to report a death before they exit."""
@@ -336,6 +372,83 @@ class ConsensusStoreConformance(Conformance):
         launcher.send(s.Expire(lease))
         launcher.client.drain(self.patience_s)
         member.heard([s.LeaseChanged(lease, False)])
+
+    def test_g8_what_was_asked_before_a_drain_is_carried_out(self, place: Place) -> None:
+        """A launcher reports the deaths of its replicas, drains its client, and exits."""
+        member, leases = place.member(), [MemberId(replica, 1) for replica in range(20)]
+        for lease in leases:
+            member.ask(s.Renew(lease, TTL))
+        launcher = place.member(watches=False)
+        launcher.read()
+        for lease in leases:
+            launcher.send(s.Expire(lease))
+        launcher.client.drain(self.patience_s)
+        launcher.client.close()
+        member.heard(s.LeaseChanged(lease, False) for lease in leases)
+
+    def test_g8_status_gets_what_stands_and_the_newest_reports(self, place: Place) -> None:
+        """``fthsdp status`` calls ``look()`` of a ``ThreadedClient``. Of other clients it only reads."""
+        member, observer, head = place.member(), place.member(watches=False), heads(1)[0]
+        looks = observer.client if isinstance(observer.client, ThreadedClient) else None
+        if looks:
+            hold_looked(looks, member, s.View(None, (), ()), [], self.patience_s)
+        for request in (cas(None, head), s.Put(record(0, 1)), s.Renew(MemberId(0, 1), TTL)):
+            member.ask(request)
+        view = s.View(head, (record(0, 1),), (MemberId(0, 1),))
+        for step in (1, 2):
+            if looks:
+                hold_looked(looks, member, view, reports(step), self.patience_s)
+            for report in reports(step):
+                member.client.publish(report)
+            member.read()
+            equal(observer.read(), view)
+
+    def test_g7_who_begins_to_watch_during_writes_misses_nothing(self, place: Place) -> None:
+        """No change may fall between the state that a watch begins with and its first news. All ranks of a
+        job begin to watch while the others announce themselves."""
+        writer = BusyWriter(place.member(), "seats" in self.capabilities)
+        for _ in _tries(BEGINNINGS):
+            watchers = [place.member(waits=False) for _ in range(3)]
+            writer.write_until_heard(watchers)
+            for watcher in watchers:
+                _forward(watcher)
+                watcher.client.close()
+
+    @needs("relayed")
+    def test_g7_who_reconnects_during_writes_misses_nothing(self, place: Place, relay: Relay) -> None:
+        writer = BusyWriter(place.member(), "seats" in self.capabilities)
+        watcher = place.member(relay.endpoint)
+        for _ in _tries(BEGINNINGS // 3):
+            relay.cut()
+            writer.write_until_heard([watcher])
+        _forward(watcher)
+
+    @needs("relayed")
+    def test_g8_in_an_outage_a_client_says_so_and_neither_blocks_nor_raises(
+        self, place: Place, relay: Relay
+    ) -> None:
+        """A rank's heartbeats come from the client's loop, and a launcher excuses a stall in an outage."""
+        member = place.member(relay.endpoint)
+        client = member.client
+        member.read()
+        calls: dict[str, Callable[[], object]] = {
+            "ask": partial(member.send, s.Put(record(0, 1))),
+            "announce": partial(client.announce, RankEndpoint(0, 0, 1, Endpoint("127.0.0.1", 1))),
+            "publish": partial(client.publish, reports(0)[0]),
+            "drain(0.1)": partial(client.drain, 0.1),
+        }
+        with _never_raises():
+            for outage in (relay.mute, relay.close):
+                outage()
+                for name, call in calls.items():
+                    begin = time.monotonic()
+                    call()
+                    took_s = time.monotonic() - begin
+                    hold(took_s < BLOCKED_S, f"{name} does not wait for the store", f"it took {took_s:.0f} s")
+            member.until(lambda: client.reason, "a reason in Client.reason, as the store is unreachable")
+            for call in calls.values():
+                call()
+            member.wait(0.1)
 
     def test_g7_who_begins_to_watch_is_told_what_stands(self, place: Place) -> None:
         member, (head, *_) = place.member(), heads(1)
@@ -381,6 +494,17 @@ class ConsensusStoreConformance(Conformance):
             member.client.close()
         stays.until(lambda: _held() < before + 5, "an end of what five members had open")
 
+    def test_g12_a_closed_client_hears_nothing_more(self, place: Place) -> None:
+        member, closed = place.members(2)
+        closed.read()
+        closed.client.close()
+        member.wait(0.1)
+        heard = len(closed.changes)
+        member.ask(s.Put(record(0, 1)))
+        member.heard([s.RecordChanged(record(0, 1))])
+        member.wait(0.2)
+        hold(len(closed.changes) == heard, "no callback after close()", describe.line(closed.changes[heard:]))
+
     # -- deaths ----------------------------------------------------------------------------------
 
     @needs("durable")
@@ -390,6 +514,8 @@ class ConsensusStoreConformance(Conformance):
             promised = written(place)
             self._restart(place)
             equal(place.member().read(), promised)
+            for round in range(1, 3):
+                _killed_in_a_burst(place, round)
             return
         if "relayed" in self.capabilities:
             raise Misuse("durable is declared, and Served has no restart that kills and starts the store")
@@ -398,6 +524,39 @@ class ConsensusStoreConformance(Conformance):
             writer.kill()
             (came,) = results([reader], [self._packed(look, place)], self.patience_s)
         equal(came, promised)
+
+    def test_g11_a_writer_that_is_killed_leaves_the_store_whole(
+        self, place: Place, other_processes: Pool
+    ) -> None:
+        """A write whose process dies takes effect wholly, with its news, or not at all, and holds no lock."""
+        work, member, head = self._packed(connect_victim, place), place.member(), heads(1)[0]
+        member.ask(cas(None, head))
+        member.ask(s.Put(record(SURVIVOR, 1)))
+        traced = self._kill_writer(other_processes, work, [__name__], head, 1, None)
+        assert traced is not None
+        head = hold_whole(member, head, 1)
+        chance = random.Random(self.seed)
+        moments: list[Site | float] = [chance.uniform(1e-6, traced.seconds) for _ in range(TIMED_KILLS)]
+        moments += chance.sample(traced.sites, min(len(traced.sites), KILLS - TIMED_KILLS))
+        chance.shuffle(moments)
+        preload = [__name__, *(["torch"] if traced.needs_torch else [])]
+        for turn in _tries(len(moments)):
+            self._kill_writer(other_processes, work, preload, head, turn + 2, moments[turn])
+            try:
+                with _never_raises():
+                    head = hold_whole(member, head, turn + 2)
+            except Broken as broken:
+                history = [f"another process was killed {moment(moments[turn])}"]
+                raise Broken(broken.promised, broken.came, history) from None
+
+    def _kill_writer(
+        self, pool: Pool, work: bytes, preload: list[str], head: Head, turn: int, kill_at: Site | float | None
+    ) -> Traced | None:
+        """Let another process write until it is killed. Return what it did, if it came to its end."""
+        with pool.some(1, preload) as (writer,):
+            if results([writer], [work], self.patience_s)[0].head is None:
+                self._is_alone()
+            return _until_killed(writer, self.patience_s, head, turn, kill_at)
 
     @needs("durable")
     def test_g7_who_watched_through_a_restart_misses_nothing(self, place: Place) -> None:
@@ -445,11 +604,84 @@ class ConsensusStoreConformance(Conformance):
             f"that of life {early.life} was announced",
         )
 
+    @needs("seats")
+    def test_g7_a_rank_that_does_not_watch_hears_each_new_seat(self, place: Place) -> None:
+        """Only leaders watch the head, and every rank needs seats. One life may announce a second address."""
+        leader, rank = place.member(), place.member(watches=False)
+        for position, life, port in ((0, 1, 1), (1, 1, 2), (0, 2, 3), (0, 2, 4)):
+            leader.client.announce(seat := RankEndpoint(0, position, life, Endpoint("127.0.0.1", port)))
+            rank.until(lambda: seat in rank.seats, f"the seat {seat}")
+        _hold_on_loop(rank)
+        newcomer = place.member(watches=False)
+        ports = {2, 4}
+        newcomer.until(
+            lambda: ports <= {one.endpoint.port for one in newcomer.seats}, "the seats of both ranks"
+        )
+
+    @needs("durable", "seats")
+    def test_g7_a_seat_is_known_after_a_restart_of_the_store(self, place: Place) -> None:
+        """Either the store keeps it, or the client announces it again."""
+        member, seat = place.member(), RankEndpoint(0, 0, 1, Endpoint("127.0.0.1", 1))
+        member.client.announce(seat)
+        member.until(lambda: seat in member.seats, "the seat")
+        place.restart()
+        newcomer = place.member()
+        newcomer.until(lambda: seat in newcomer.seats, "the seat from before the restart")
+
 
 def equal(came: Any, promised: Any) -> None:
     """Raise Broken if the store's result differs from the expected one."""
     if found := difference(came, promised):
         raise Broken(*describe.contrast(promised, came, found))
+
+
+def _tries(most: int) -> Iterator[int]:
+    """Count up to ``most``, but no longer than ``TRIES_S``."""
+    end = time.monotonic() + TRIES_S
+    return itertools.takewhile(lambda _: time.monotonic() < end, range(most))
+
+
+@contextlib.contextmanager
+def _never_raises() -> Iterator[None]:
+    try:
+        yield
+    except (Broken, Misuse):
+        raise
+    except Exception as error:
+        came = f"{type(error).__name__}: {cut(str(error))}"
+        raise Broken("a client raises nothing, and its back end only StoreUnavailable", came) from error
+
+
+def _hold_on_loop(member: Member) -> None:
+    others = sorted(thread.name for thread in member.threads - {threading.current_thread()})
+    hold(not others, "callbacks are passed to loop.call", f"they were called on {', '.join(others)}")
+
+
+def _until_killed(writer: Process, patience_s: float, *arguments: Any) -> Traced | None:
+    try:
+        traced: Traced = writer.call(patience_s, write_turn, *arguments)
+    except ProcessFailed:
+        if writer.lives:  # it has raised an error
+            raise
+        return None
+    writer.kill()
+    return traced
+
+
+def _killed_in_a_burst(place: Place, round: int) -> None:
+    """Kill the store while writes wait, and check that it keeps each that it has answered or told of."""
+    member = place.member()
+    records = [record(replica, 50, round) for replica in range(1, PENDING // 3)]
+    calls = [member.send(s.Put(one)) for one in records]
+    member.answer(calls[10 * round])
+    place.restart()
+    member.wait(0.1)
+    answered = (one for one, call in zip(records, calls, strict=True) if call in member.answers)
+    confirmed = [*answered, *(one for one in records if s.RecordChanged(one) in member.changes)]
+    kept = place.member().read().records
+    lost = [one for one in dict.fromkeys(confirmed) if one not in kept]
+    hold(not lost, "what was answered or heard is kept", f"it lacks {describe.line(lost)}")
+    member.client.close()
 
 
 def _burst(member: Member) -> tuple[list[s.Change], s.Change]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
@@ -11,12 +12,14 @@ import pytest
 import torch
 
 from conformance.allreduce import AllReduceConformance
-from ftruntime.ftar.waiting import as_they_come, check_given_up, failure
+from ftruntime.ftar.waiting import as_they_come, check_given_up, failure, is_there
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.seams import Failure
 
 PATIENCE_S = 2.0
 SUM = "test_g6_a_sum_is_that_of_all_members"
+RETRIED = "test_g6_a_round_that_failed_halfway_is_retried_with_the_same_gradients"
+ANY_TIME = "test_g11_whenever_a_member_gives_up_no_member_has_wrong_sums"
 
 
 class Table:
@@ -78,7 +81,7 @@ class Sums:
 
 class Base(AllReduceConformance):
     capabilities = frozenset({"bfloat16", "float16", "names"})
-    made, fails, exact = Sums, frozenset(), False
+    made, fails, exact, takes_timeout = Sums, frozenset(), False, False
 
     @pytest.fixture
     def join(self):
@@ -89,7 +92,7 @@ class Base(AllReduceConformance):
                 tables.append(Table())
             return self.made(me, dtype, tables[-1])
 
-        return join
+        return (lambda me, dtype, timeout_s: join(me, dtype)) if self.takes_timeout else join
 
 
 class TestGood(Base):
@@ -277,3 +280,166 @@ class TestKnowsPeersByReplicaOnly(Base):
         def meet(self, peer, card):
             if self.table.rounds["cards"].setdefault(peer.replica, card) != card:
                 raise failure(ErrorClass.PEER_LOST, "connection refused")
+
+
+class TestCompressesOnlyLongBuckets(Base):
+    fails = frozenset({"test_g4_all_members_have_the_same_bits"})
+
+    class made(Sums):
+        def read(self, wanted):
+            return [g.bfloat16().to(self.dtype) if g.nbytes > 1 << 16 else g for g in super().read(wanted)]
+
+
+class TestSums16BitsInAnOrderOfItsOwn(Base):
+    fails = frozenset({"test_g6_bfloat16", "test_g6_float16"})
+
+    class made(Sums):
+        def order(self, members):
+            own = members.index(self.me) if self.dtype != torch.float32 else 0
+            return members[own:] + members[:own]
+
+
+class TestClearsTheSumsAtOnce(Base):
+    fails = frozenset({"test_g6_sums_are_not_written_before_their_memory_is_free"})
+
+    class made(Sums):
+        def read(self, wanted):
+            wanted.sums[0].zero_()
+            return super().read(wanted)
+
+
+class TestWaitsOnlyForNews(Base):
+    fails, patience_s = frozenset({"test_g8_a_member_that_waits_for_news_also_watches_the_device"}), 1.0
+
+    class made(Sums):
+        def read(self, wanted):
+            while wanted.news and not is_there(wanted, len(wanted.sums) - 1):
+                check_given_up(wanted.given_up)
+                wanted.news.wait()
+                wanted.news.clear()
+            return super().read(wanted)
+
+
+class TestOffersTwoBuffersInTurn(Base):
+    fails = frozenset({"test_g6_sums_stay_as_they_are_during_later_rounds"})
+
+    class made(Sums):
+        buffers = ()
+
+        def sum_buffers(self, sizes):
+            fresh = [torch.empty(-(-size // 16) * 16, dtype=torch.uint8) for size in sizes]
+            self.buffers = self.buffers[::-1] if len(self.buffers) == 2 else (*self.buffers, fresh)
+            return self.buffers[-1]
+
+
+class TestOnlyARingOfTwoWaitsForTheOther(Base):
+    fails = frozenset({"test_g11_a_round_ends_only_when_a_second_member_has_the_sums"})
+
+    class made(Sums):
+        def exchange(self, wanted, topic, content):
+            if topic != "done" or len(wanted.members) == 2:
+                found = super().exchange(wanted, topic, content)
+                time.sleep(0.01 * self.me.replica)  # the last hops
+                return found
+
+
+class TestCountsItsOwnBackwardPassAsAWait(Base):
+    fails = frozenset({"test_g8_a_backward_pass_may_take_longer_than_the_timeout"})
+    takes_timeout, timeout_s = True, 0.2
+
+    class made(Sums):
+        def read(self, wanted):
+            until = time.monotonic() + 0.2 + wanted.patience_s
+            return super().read(wanted._replace(given_up=lambda: time.monotonic() > until))
+
+
+class TestWaitsForItsOwnGradientForEver(Base):
+    fails = frozenset({"test_g10_a_member_gives_up_while_it_waits_for_its_own_gradient"})
+
+    class made(Sums):
+        def read(self, wanted):
+            return super().read(wanted._replace(given_up=bool))
+
+
+class TestRestoresTheGradientsOnlyIfItSucceeds(Base):
+    fails = frozenset({RETRIED})
+
+    class made(Sums):
+        def all_reduce(self, wanted):
+            first = wanted.grads[0].clone()
+            wanted.grads[0].zero_()  # its scratch memory
+            super().all_reduce(wanted._replace(grads=[first, *wanted.grads[1:]]))
+            wanted.grads[0].copy_(first)
+
+
+class TestTakesALateBucketIntoTheNextRound(Base):
+    fails = frozenset({RETRIED})
+
+    class made(Sums):
+        def all_reduce(self, wanted):
+            self.last = self.table.rounds[wanted.round - 1, "grads"]
+            self.seen = set(self.last)
+            super().all_reduce(wanted)
+
+        def add(self, every, sums):
+            super().add([*every, *(self.last[member] for member in self.last.keys() - self.seen)], sums)
+
+
+class TestSaysAfterAnyFailureThatItHasTheSums(Base):
+    fails, says = frozenset({RETRIED, ANY_TIME}), "Failure.whole"
+
+    class made(Sums):
+        def all_reduce(self, wanted):
+            try:
+                super().all_reduce(wanted)
+            except Failure as error:
+                error.whole = True
+                raise
+
+
+class TestReturnsIfGivenUpWhileItAwaitsTheSecondCopy(Base):
+    fails, says = frozenset({ANY_TIME}), "a second member has the sums"
+
+    class made(Sums):
+        def all_reduce(self, wanted):
+            grads = self.exchange(wanted._replace(given_up=bool), "grads", self.read(wanted))
+            if self.me != wanted.members[0]:  # which adds, and then sends the sums
+                time.sleep(0.1)
+                check_given_up(wanted.given_up)
+            self.add([grads[member] for member in wanted.members], wanted.sums)
+            with contextlib.suppress(Failure):
+                self.exchange(wanted, "done", None)
+
+
+class TestRaisesIfAPeerDoesNotListen(Base):
+    fails, says = (
+        frozenset({"test_g10_a_member_may_have_died_before_the_others_meet_it"}),
+        "ConnectionRefused",
+    )
+
+    class made(Sums):
+        def meet(self, peer, card):
+            if card in self.table.rounds["closed"]:
+                raise ConnectionRefusedError
+
+        def close(self):
+            self.table.rounds["closed"][self.card] = None
+
+
+class TestLeaksADescriptorAtEachFailure(Base):
+    fails, timeout_s = frozenset({"test_g12_failed_rounds_leave_no_descriptors"}), 0.1
+
+    class made(Sums):
+        def all_reduce(self, wanted):
+            descriptor = os.open(os.devnull, os.O_RDONLY)
+            super().all_reduce(wanted)
+            os.close(descriptor)
+
+
+class TestClosesNothing(Base):
+    fails, timeout_s = frozenset({"test_g12_a_closed_back_end_leaves_no_descriptors"}), 0.1
+
+    class made(Sums):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            os.open(os.devnull, os.O_RDONLY)

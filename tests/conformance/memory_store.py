@@ -23,10 +23,13 @@ class MemoryStore:
         self.served = Served(NOWHERE, self.connect, self.restart)
 
     def connect(self, loop: Loop, endpoint: Endpoint, callbacks: StoreCallbacks):
-        client = MemoryClient(self, loop, callbacks)
+        client = self.new_client(loop, callbacks)
         self.clients.append(client)
         client.tell(self.current_state())
         return client
+
+    def new_client(self, loop, callbacks):
+        return MemoryClient(self, loop, callbacks)
 
     def current_state(self):
         return CurrentState(self.register.view(), tuple(self.seats.values()))

@@ -131,4 +131,4 @@ def test_the_example_back_ends_are_certified(site):
     assert ran.returncode == 0, ran.stdout
     checks = json.loads((site / "report/report.json").read_text())["checks"]
     assert len({check["backend"] for check in checks if check["outcome"] == "passed"}) == 3
-    assert [check["outcome"] for check in checks].count("does not apply") == 2
+    assert [check["outcome"] for check in checks].count("does not apply") == 4
