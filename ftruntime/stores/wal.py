@@ -21,7 +21,9 @@ FORMAT: Final = 1
 NAME: Final = b"FTWAL\0\0"  # the number of the format follows, in a byte
 MAGIC: Final = NAME + bytes([FORMAT])
 HEAD: Final = struct.Struct("<II")
-_PIECE_BYTES: Final = 1 << 20  # the most that is read on the word of a length that may be damaged
+_PIECE_BYTES: Final = (
+    1 << 20
+)  # read at once; a longer record is verified first, since its length may be damaged
 
 
 class DamagedLog(ValueError):
@@ -44,7 +46,7 @@ class WriteAheadLog:
         """Yield the records one at a time. The log is open for appending once all have been taken."""
         self._file = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         end = len(MAGIC)
-        with self.path.open("rb") as file:
+        with self.path.open("rb", buffering=_PIECE_BYTES) as file:
             start = file.read(len(MAGIC) + 1)
             if is_known(start, self.path):
                 for body in _records(file, self.path):
@@ -109,7 +111,7 @@ def read_records(content: bytes, path: Path) -> tuple[list[bytes], int]:
 
 def each_record(path: Path) -> Iterator[bytes]:
     """Yield the valid records of the log at ``path``, one at a time. Raises DamagedLog and OSError."""
-    with path.open("rb") as file:
+    with path.open("rb", buffering=_PIECE_BYTES) as file:
         if is_known(file.read(len(MAGIC)), path):
             yield from _records(file, path)
 
