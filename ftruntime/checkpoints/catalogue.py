@@ -43,7 +43,7 @@ import msgspec
 import xxhash
 
 from ftruntime.formats import refusal, refusal_of_json
-from ftruntime.protocol.head import Fork
+from ftruntime.protocol.head import MILESTONE, Fork
 from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.timeline import is_cut_off
@@ -84,6 +84,7 @@ _OWN_FILE = re.compile(
     r"((recorded|prepared|files|format|layout|sums-\d+)\.json|withdrawn|(__\d+|index-\d+)?\.metadata"
     r"|__\d+_\d+\.distcp|suspect|rank-\d+\.shard|offer-[0-9a-f]{16})(\.tmp|\.\w+\.new)?"
 )
+_FORK = re.compile(r"rollback-(\d+)-to-(\d+)")
 _NOT_ENTERED = re.compile(r"step-\d+-|initial($|\.)|starts$")
 _CHECKSUM_KEY = b',"checksum":"'
 T = TypeVar("T")
@@ -386,20 +387,36 @@ def files_of(path: Path) -> Path:
         raise BadCheckpoint(f"{path / POINTER} is damaged: {error}") from None
 
 
-def recorded(path: Path) -> list[Path]:
+def recorded(path: Path, old_milestones: bool = True) -> list[Path]:
     """Return the valid checkpoints up to two levels below ``path``. Raises OSError.
 
     Those of one run lie on one history, so the newest is the one with the highest ``step_in``.
 
     Copied or renamed checkpoints count only if there are no originals. If ``path`` is itself a sealed
     checkpoint, the user has chosen it, and it is returned even if its job has given it up.
+
+    old_milestones:  without these, each run has only its newest valid one. A long job has thousands, and each
+                     costs several requests
     """
     if is_sealed(path):
         return [path]
-    sealed = [one for one in below(path, 2) if is_sealed(one)]
+    paths = [one for one in below(path, 2) if not _FORK.fullmatch(one.name)]
+    sealed = [one for one in (paths if old_milestones else _without_old_milestones(paths)) if is_sealed(one)]
     originals = [one for one in sealed if is_original(one)]
     forks = {folder: forks_in(folder) for folder in dict.fromkeys(one.parent for one in sealed)}
     return [one for one in originals or sealed if not _is_given_up(one, forks[one.parent])]
+
+
+def _without_old_milestones(paths: Sequence[Path]) -> list[Path]:
+    def is_milestone(path: Path) -> bool:  # or its upload
+        named = NAME.match(path.name)
+        return named is not None and named["kind"] == MILESTONE
+
+    newest: dict[Path, int] = {}
+    for one in sorted(filter(is_milestone, paths), key=step_in, reverse=True):
+        if one.parent not in newest and is_valid(one) and is_original(one):
+            newest[one.parent] = step_in(one)
+    return [one for one in paths if not is_milestone(one) or step_in(one) >= newest.get(one.parent, 0)]
 
 
 def is_sealed(path: Path) -> bool:
@@ -427,7 +444,7 @@ def _is_given_up(path: Path, forks: Sequence[Fork]) -> bool:
 
 def forks_in(folder: Path) -> list[Fork]:
     """Return the rollbacks of the run in ``folder``. Raises OSError."""
-    named = (re.fullmatch(r"rollback-(\d+)-to-(\d+)", file.name) for file in folder.glob("rollback-*"))
+    named = (_FORK.fullmatch(file.name) for file in folder.glob("rollback-*"))
     return [Fork(int(one[1]), int(one[2])) for one in named if one]
 
 

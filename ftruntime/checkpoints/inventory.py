@@ -207,7 +207,8 @@ def launch_facts(folder: Path, place: Path) -> tuple[Start, list[StoredJob]]:
             return note.host == here.host and not _uses(Path(note.folder), place)
         return False
 
-    jobs = [job._replace(folder_is_gone=is_gone(job.note)) for job in stored_jobs(place, notes, initial=True)]
+    jobs = stored_jobs(place, notes, initial=True, old_milestones=False)
+    jobs = [job._replace(folder_is_gone=is_gone(job.note)) for job in jobs]
     if _NAME_VARIABLE in dict(here.variables):  # a note of release 0.6 has no name, and would match any
         jobs = [job._replace(note=_with_name(job.note, job.name)) for job in jobs]
     return Start(here, job_id, owns_place=place.resolve().parent == folder.resolve()), jobs

@@ -58,10 +58,12 @@ def _lowest_format(note: JobNote) -> int:
     return 3
 
 
-def stored_jobs(place: Path, notes: Mapping[str, JobNote], initial: bool = False) -> list[StoredJob]:
+def stored_jobs(
+    place: Path, notes: Mapping[str, JobNote], initial: bool = False, old_milestones: bool = True
+) -> list[StoredJob]:
     """Return the jobs that have a run in ``place``, with their valid checkpoints, which may be damaged. With
     ``initial``, the state with which a run began counts too. Raises OSError, BadCheckpoint, ConfigError."""
-    paths = recorded(place)
+    paths = recorded(place, old_milestones)
     unsaved = {file.parent for file in place.glob("*/settings-*.json")} - {path.parent for path in paths}
     jobs = _grouped([*paths, *(folder / INITIAL for folder in sorted(unsaved))], initial)
     return [job._replace(place=str(place), note=notes.get(job.id, job.note)) for job in jobs]
@@ -126,7 +128,7 @@ def chosen(start: Start, jobs: list[StoredJob]) -> Choice:
 def last_written(place: Path) -> str:
     """Return the newest checkpoint of the job that has saved last in ``place``, or "". It is only for a
     hint. Raises OSError, BadCheckpoint and ConfigError."""
-    paths = {str(path): path for path in recorded(place)}
+    paths = {str(path): path for path in recorded(place, old_milestones=False)}
     newest = [job.saved[-1].path for job in _grouped(paths.values())]
     return max(newest, key=lambda name: (paths[name] / RECORDED).stat().st_mtime, default="")
 
@@ -142,7 +144,7 @@ def next_run_number(place: Path, key: str | None, after: int, job_id: str = "") 
     branch. It also follows the runs that ``job_id`` abandons, or a later start would take one of those for
     the newest. Raises OSError and ConfigError."""
     ids = other_ids(place, job_id) if job_id else []  # their runs have another key after each branching
-    runs = filter(None, map(run_of, recorded(place)))
+    runs = filter(None, map(run_of, recorded(place, old_milestones=False)))
     return 1 + max([after, *(run.number for run in runs if run.key == key or run.job_id in ids)])
 
 

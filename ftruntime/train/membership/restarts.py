@@ -162,7 +162,9 @@ class Restarts:
         for place, noted in notes.items():
             is_named = any(note.parent or note.has_process_of(given) for note in noted.values())
             may_continue = resumes or is_named or any(map(self._note.restarts, noted.values()))
-            found = {job.id: _with_end(job) for job in stored_jobs(place, noted)} if may_continue else {}
+            # Only a framework's checkpoint leads to an earlier step.
+            stored = stored_jobs(place, noted, old_milestones=resumes) if may_continue else []
+            found = {job.id: _with_end(job) for job in stored}
             self._jobs += [found.get(one) or StoredJob(one, str(place), note) for one, note in noted.items()]
         return choose(self._start(), self._jobs)
 

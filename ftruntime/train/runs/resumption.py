@@ -352,7 +352,7 @@ class Resumption:
         """Raise ConfigError if a checkpoint is newer than the store's ``head``: the job would delete it."""
         known = max(saved_step(head), 0 if head.rollback is None else head.rollback.from_step)
         with contextlib.suppress(OSError):
-            for path in recorded(self._folder_of(head)):
+            for path in recorded(self._folder_of(head), old_milestones=False):
                 if step_in(path) > known:
                     raise ConfigError(
                         f"the store is older than the checkpoint {path}, so it was damaged or restored from "
