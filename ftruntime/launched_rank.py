@@ -39,10 +39,10 @@ def prepare_rank() -> None:
     atexit.register(lambda: step_counter.note_error(getattr(sys, "last_value", None)))
     if os.environ.pop(BARE_LINE, ""):
         watch_until_joined(_AwaitRelaunch())
-    if records := os.environ.pop(SAVE_RECORDS, ""):  # first, so that the check sees the script's own paths
-        record_saves(Path(records), step_counter)
+    records = os.environ.pop(SAVE_RECORDS, "")  # first, so that the check sees the script's own paths
+    given = record_saves(Path(records), step_counter) if records else None
     if earlier := os.environ.pop(EARLIER, ""):
-        ResumeCheck(Earlier(*json.loads(earlier)), step_counter).start()
+        ResumeCheck(Earlier(*json.loads(earlier)), step_counter, given).start()
     when_imported("torch", _watch_start)
 
 

@@ -4,6 +4,7 @@
     -----------------------------------------------------------------  ---------------------------------
     the optimizer's own count is higher than at the first start        has resumed
     its weights are in a file that it has read, and wrote in training  has resumed
+    it has read the checkpoint that ``--resume`` has given it          has resumed
     anything else, unless rank 0 has resumed                           has begun anew
 
 One that has begun anew trains on, and is stopped only when it is about to replace or delete a checkpoint of
@@ -36,7 +37,7 @@ from ._kept_files import INDEX, KeptFiles
 from .after_import import when_imported
 from .copies import callers, watch_until_joined
 from .script_saves._names import DRAFT
-from .script_saves._recorder import SaveRecorder
+from .script_saves._recorder import Resumed, SaveRecorder
 from .step_count import STATE_MAKER, Earlier, StepCounter, file_time, own_count
 
 SMALL_BYTES: Final = 64 << 20  # of logs and other files that are no checkpoints, which are kept in memory
@@ -61,9 +62,11 @@ NATIVE: Final = (
 
 
 class ResumeCheck:
-    """Finds out whether this rank continues the ``earlier`` work, and reports that through ``counter``."""
+    """Finds out whether this rank continues the ``earlier`` work, and reports that through ``counter``.
+    ``given`` is the checkpoint that ``--resume`` has named for this start."""
 
-    def __init__(self, earlier: Earlier, counter: StepCounter) -> None:
+    def __init__(self, earlier: Earlier, counter: StepCounter, given: Resumed | None = None) -> None:
+        self._given = given
         self._earlier = earlier
         self._counter = counter
         self._variables = dict(os.environ)
@@ -182,6 +185,9 @@ class ResumeCheck:
         elif path.name.endswith("config.json"):  # from_pretrained opens the weights beside it in native code
             self._read += filter(self._is_earlier_work, path.parent.glob("*.safetensors"))
 
+    def _has_read_given(self) -> bool:
+        return self._given is not None and any(map(self._given.knows, self._read))
+
     def _will_remove(self, path: Path) -> None:
         if self._is_guarding and not path.is_symlink():
             for file in [path, *path.rglob("*")]:
@@ -189,6 +195,8 @@ class ResumeCheck:
 
     def _will_replace(self, path: Path, is_rewritten: bool = True) -> None:
         if not (self._is_guarding and self._is_earlier_work(path)) or DRAFT.search(path.name):
+            return
+        if self._has_read_given():  # it saves again what it has loaded, so a copy would only cost time
             return
         if not self._is_checkpoint(path):
             if path.stat().st_size + sum(map(len, self._small.values())) <= SMALL_BYTES:
@@ -235,6 +243,9 @@ class ResumeCheck:
         if not has_resumed and not count and (loaded_at := _written_at(optimizer, read)):
             self._counter.note(loaded_at=loaded_at)
             has_resumed = True
+        has_resumed |= (
+            self._has_read_given()
+        )  # the count of a second optimizer, or of a later launch, may be low
         if not (self._is_guarding and earlier.has_stepped) or self._agree(has_resumed):
             self.remove()
             return
@@ -284,8 +295,9 @@ class ResumeCheck:
         os._exit(1)
 
 
-def record_saves(folder: Path, counter: StepCounter) -> None:
-    """Show the same file operations to a recorder, by which ``--resume`` finds the newest checkpoint."""
+def record_saves(folder: Path, counter: StepCounter) -> Resumed | None:
+    """Show the same file operations to a recorder, by which ``--resume`` finds the newest checkpoint. Return
+    the one that this start is given."""
     recorder = SaveRecorder(folder, counter)
     sys.addaudithook(recorder.audit)
     os.register_at_fork(after_in_child=recorder.forget)
@@ -316,6 +328,7 @@ def record_saves(folder: Path, counter: StepCounter) -> None:
     for module, name, position, keyword, flags in NATIVE:
         if flags == os.O_WRONLY:
             when_imported(module, functools.partial(wrap, module, name, position, keyword))
+    return recorder.resumed
 
 
 def _say(line: str) -> None:

@@ -13,10 +13,14 @@ from typing import Final
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.script_saves._names import PLACEHOLDERS, resume_arguments
-from ftruntime.script_saves._newest import newest_checkpoint
+from ftruntime.script_saves._newest import files_at_risk, newest_checkpoint
+from ftruntime.script_saves._recorder import note_resumed
+
+from .rules.plain_script import PlainScript
 
 RECORDS: Final = "saves"  # within the job's folder
 EXAMPLE: Final = "--resume='--resume {file}'"
+LISTED_FILES: Final = 4  # in a refusal, since a sharded checkpoint may have thousands
 
 
 def checked_words(text: str) -> list[str]:
@@ -65,20 +69,35 @@ def _has_option(command: Sequence[str], text: str) -> bool:
     return set(words) <= set(command)
 
 
-def next_arguments(text: str, folder: Path, is_restart: bool) -> tuple[str, ...]:
-    """Return what the next start of the script gets after its own arguments, and log that."""
-    words = checked_words(text)
-    only_file = "{folder}" not in text and "{step}" not in text
-    try:
-        (folder / RECORDS).mkdir(exist_ok=True)
-        newest = newest_checkpoint(folder / RECORDS, only_file)
-    except OSError as error:
-        say(f"the script starts without the arguments of --resume: {error}")
-        return ()
-    if newest is None:
-        if is_restart:
-            say("the script has no complete checkpoint, so it starts without the arguments of --resume")
-        return ()
-    arguments = resume_arguments(words, *newest)
-    inform(f"the script resumes from its newest complete checkpoint, with {shlex.join(arguments)}")
-    return tuple(arguments)
+def next_arguments(text: str, command: Sequence[str], folder: Path, script: PlainScript) -> tuple[str, ...]:
+    """Return what the next start of ``script`` gets after its own ``command``, and log that. Raises OSError
+    if it must not start, because it could overwrite its checkpoints."""
+    words, records = checked_words(text), folder / RECORDS
+    records.mkdir(exist_ok=True)
+    newest = newest_checkpoint(records, only_file="{folder}" not in text and "{step}" not in text)
+    note_resumed(records, newest.resumed if newest else None)
+    if newest is not None:
+        script.has_saved(newest.since)
+        arguments = resume_arguments(words, newest.file, newest.updates)
+        inform(f"the script resumes from its newest complete checkpoint, with {shlex.join(arguments)}")
+        return tuple(arguments)
+    files = files_at_risk(records)
+    if files and not _names_one(command, text, files):
+        more = f" and {len(files) - LISTED_FILES} more" if len(files) > LISTED_FILES else ""
+        script.refusal = (
+            "none of the script's checkpoints is known to be complete, and a new start could overwrite "
+            f"{', '.join(map(str, files[:LISTED_FILES]))}{more}: to continue from one, name it in the "
+            "script's own arguments and give another --folder; to begin anew, move or delete them"
+        )
+        raise FileExistsError(script.refusal)
+    if script.earlier(launched_at=0.0) is not None:
+        say("the script has no complete checkpoint, so it starts without the arguments of --resume")
+    return ()
+
+
+def _names_one(command: Sequence[str], text: str, files: list[Path]) -> bool:
+    """Return whether the script's own arguments name one of ``files`` as ``text`` would."""
+    values = {os.path.abspath(word.rpartition("=")[2]) for word in command}
+    wanted = [placeholder for placeholder in PLACEHOLDERS if placeholder in text]
+    filled = (map(os.path.abspath, resume_arguments(wanted, file, 0)) for file in files)
+    return _has_option(command, text) and any(map(values.issuperset, filled))

@@ -443,8 +443,9 @@ class LaunchedJob:
         return self._supervisor.script.earlier(self._launched_at)
 
     def _resume_arguments(self) -> tuple[str, ...]:
-        text, is_restart = self._options.resume, self._earlier() is not None
-        return next_arguments(text, self._options.folder, is_restart) if text else ()
+        """Call this before ``_earlier``, which then includes the work of earlier launches."""
+        given, script = self._options, self._supervisor.script
+        return next_arguments(given.resume, given.command, given.folder, script) if given.resume else ()
 
     def _grace_s(self, replica: Replica, silent: Collection[Replica], is_heard: bool) -> float:
         return self._supervisor.grace_s(replica, silent, is_heard, self._config.timeouts)

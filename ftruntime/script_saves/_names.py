@@ -29,6 +29,7 @@ def step_in_name(file: Path, updates: int) -> int:
     numbers = {int(number) for number in re.findall(r"\d+", f"{file.parent.name}/{file.name}")}
     if not (numbers - {0}) & {updates, updates - 1}:
         named = NUMBERED.findall(file.parent.name) or NUMBERED.findall(file.name)
+        named = named or [name for name in (file.parent.name, file.stem) if name.isdecimal()]
         return next(filter(None, map(int, reversed(named))), 0 if named else updates)
     return updates if updates in numbers else updates - 1
 

@@ -1,4 +1,4 @@
-"""Finds the newest checkpoint that an unchanged script has written to its end, in its ranks' records.
+"""Finds the newest checkpoint that an unchanged script has written to its end, among its recorded saves.
 
 A closed file does not show that no other was to follow. So one of these must hold too:
 
@@ -7,118 +7,131 @@ A closed file does not show that no other was to follow. So one of these must ho
 - If there is no earlier one: all ranks have ended without an exception, or DCP has written its ``.metadata``.
 - The script is given only a file, and that has the weights together with the rest.
 
-Its files must also be unchanged since. Weights alone count only if the script never saves an optimizer.
+Its files must also be unchanged since, except by a script that has resumed and taken no step yet. Weights
+alone count only if the script never saves an optimizer.
+
+These are guesses. If they find nothing, ``files_at_risk`` says what a new start could destroy.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import json
 import operator
 import os
 import re
-import zipfile
-from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ._names import DRAFT, kind_of_file
-from ._recorder import Record
+from ._names import DRAFT, NUMBERED, kind_of_file
+from ._recorder import Resumed
+from ._saves import File, Save, is_cut_off, read_saves
 
 COMPARED_SAVES: Final = 16  # earlier ones, by which a save's files are judged
+FIRST_READ_BYTES: Final = 32 << 10  # of each rank's records, so that an old job restarts as fast as a new one
+CLOCK_LAG_S: Final = 1.0  # of the clock that stamps files
 
 
 class Checkpoint(NamedTuple):
-    """A complete checkpoint: its largest ``file``, and the optimizer's step at which it was written."""
+    """A complete checkpoint: its largest ``file``, the ``updates`` for ``step_in_name``, what the ranks must
+    know of it, and a Unix time ``since`` which the script has been saving."""
 
     file: Path
     updates: int
-
-
-@dataclass(eq=False)
-class _File:
-    path: Path
-    begun: Record
-    whole: Record | None = None
-    is_replaced: bool = False
-
-    @property
-    def kind(self) -> str:
-        return kind_of_file(self.path)
-
-    @property
-    def is_enough(self) -> bool:
-        return self.whole is not None and self.whole.is_enough
-
-    @functools.cached_property
-    def size(self) -> int:
-        """Its bytes if it is as the script has finished it, and otherwise -1."""
-        if self.whole is None or self.is_replaced:
-            return -1
-        with contextlib.suppress(OSError), self.path.open("rb") as file:  # NFS then looks at it anew
-            size = os.fstat(file.fileno()).st_size
-            if self.whole.size in (size, -1) and (file.read(4) != b"PK\3\4" or zipfile.is_zipfile(file)):
-                return size
-        return -1
-
-
-@dataclass
-class _Save:
-    files: list[_File] = field(default_factory=list)
-    writers: set[str] = field(default_factory=set)  # the processes that have not trained on
-    is_followed: bool = False  # by another in its life
-    has_exited: bool = False  # every rank of its life has
-
-    @property
-    def has_optimizer(self) -> bool:
-        return any(one.begun.has_optimizer or (one.whole and one.whole.has_optimizer) for one in self.files)
-
-    @property
-    def is_closed(self) -> bool:
-        names = {file.path.name for file in self.files}
-        lacks_metadata = ".metadata" not in names and any(name.endswith(".distcp") for name in names)
-        return not lacks_metadata and all(file.whole for file in self.files if file.begun.is_binary)
-
-    @property
-    def is_finished(self) -> bool:
-        return self.is_closed and (self.is_followed or not self.writers)
-
-    @functools.cached_property
-    def kinds(self) -> Counter[str]:
-        return Counter(file.kind for file in self.files if file.whole)
+    resumed: Resumed
+    since: float
 
 
 def newest_checkpoint(folder: Path, only_file: bool) -> Checkpoint | None:
     """Return the newest complete checkpoint in the records in ``folder``, if any. ``only_file`` says that
     the script is told neither its folder nor its step. Raises OSError."""
-    saves = sorted(_saves(folder).items())
-    if any(save.has_optimizer for _, save in saves):
-        saves = [(key, save) for key, save in saves if save.has_optimizer]
-    while saves:
-        (_, updates), save = saves.pop()
-        files = [file for file in save.files if file.begun.is_binary and _may_be_named(file, save)]
-        if not files:
-            continue
-        named = min(files, key=lambda file: (not file.is_enough, -file.size, file.path))
-        earlier = [one for _, one in saves if one.is_finished][-COMPARED_SAVES:]
-        is_alone = only_file and named.is_enough
-        changed = [file for file in save.files if file.whole and file.begun.is_binary and file.size < 0]
-        if _is_complete(save, named, earlier, is_alone):
-            if not any(_needs(named, file, is_alone) for file in changed):
-                return Checkpoint(named.path, updates)
-    return None
+    most_bytes = FIRST_READ_BYTES
+    while True:
+        recorded, are_all = read_saves(folder, most_bytes)
+        saves = _without_best([save for save in recorded if save.has_optimizer] or recorded, only_file)
+        while saves:
+            save = saves.pop()
+            files = [file for file in save.files if _may_be_named(file)]
+            if not files:
+                continue
+            named = min(files, key=_preference)
+            earlier = [one for one in saves if one.is_finished]
+            if not (are_all or (save.has_optimizer and len(earlier) > COMPARED_SAVES + 2)):
+                break  # the first two that were read may lack files
+            earlier = earlier[-COMPARED_SAVES:]
+            is_alone = only_file and named.is_enough
+            changed = [file for file in save.files if file.whole and file.begun.is_binary and file.size < 0]
+            if _is_complete(save, named, earlier, is_alone):
+                if not any(_needs(named, file, is_alone, recorded) for file in changed):
+                    names = {kind_of_file(file.path.name) for one in recorded for file in one.files}
+                    resumed = Resumed(save.updates, save.has_optimizer, sorted(names))
+                    since = recorded[0].at - CLOCK_LAG_S
+                    return Checkpoint(named.path, _updates(named, earlier), resumed, since)
+        if are_all:
+            return None
+        most_bytes *= 8
 
 
-def _may_be_named(file: _File, save: _Save) -> bool:
-    if file.size <= 0 or DRAFT.search(file.path.name):
+def files_at_risk(folder: Path) -> list[Path]:
+    """Return the recorded files that exist and may hold trained weights, the newest first. Raises OSError."""
+    saves, _ = read_saves(folder)
+    has_lost_work = any(
+        map(_may_hold_weights, ([file for file in s.files if file.whole] for s in saves[:-1]))
+    )
+    found = []
+    for save in reversed(saves):
+        files = [file for file in save.files if not file.is_replaced and os.path.exists(file.path)]
+        files = [file for file in files if file.whole or not DRAFT.search(file.path.name)]
+        # A kill in the script's first save has cost no checkpoint, so the script may begin anew.
+        if _may_hold_weights(files) and (has_lost_work or not all(map(_is_unfinished, files))):
+            found += [file.path for file in files if file.begun.is_binary]
+    return found
+
+
+def _may_hold_weights(files: list[File]) -> bool:
+    """Return whether ``files`` may be more than metrics or samples. An open file's size is unknown."""
+    files = [file for file in files if file.begun.is_binary]
+    sizes = [file.whole.size if file.whole and not file.has_optimizer else -1 for file in files]
+    return bool(files) and (-1 in sizes or sum(sizes) >= files[0].begun.least_bytes)
+
+
+def _is_unfinished(file: File) -> bool:
+    """Return whether the disk shows that nothing can be loaded from ``file``."""
+    if file.path.suffix == ".distcp":
+        return not file.path.with_name(".metadata").exists()
+    with contextlib.suppress(OSError):
+        return not file.begun.is_binary or (file.whole is None and is_cut_off(file.path))
+    return False
+
+
+def _is_best(file: File) -> bool:
+    return "best" in f"{file.path.parent.name}/{file.path.name}"
+
+
+def _without_best(saves: list[Save], only_file: bool) -> list[Save]:
+    """Leave out files such as best.pt, unless they have an optimizer and the script is given a file, or the
+    script saves nothing else."""
+    files = [file for save in saves for file in save.files]
+    is_checkpoint = only_file and any(file.has_optimizer for file in files if _is_best(file))
+    if is_checkpoint or not any(_may_hold_weights([file]) for file in files if not _is_best(file)):
+        return saves
+    return [replace(save, files=[file for file in save.files if not _is_best(file)]) for save in saves]
+
+
+def _may_be_named(file: File) -> bool:
+    if not file.begun.is_binary or DRAFT.search(file.path.name) or file.size <= 0:
         return False
     # Without an optimizer, it may as well hold an evaluation's results, or the best weights so far.
-    return save.has_optimizer or (file.size >= file.begun.least_bytes and "best" not in file.path.name)
+    return file.save.has_optimizer or (file.size >= file.begun.least_bytes and "best" not in file.path.name)
 
 
-def _is_complete(save: _Save, named: _File, earlier: list[_Save], is_alone: bool) -> bool:
+def _preference(file: File) -> tuple[bool, bool, bool, int, Path]:
+    has_weights = file.whole is not None and file.whole.is_enough
+    return not file.is_enough, not has_weights, _is_best(file), -file.size, file.path
+
+
+def _is_complete(save: Save, named: File, earlier: list[Save], is_alone: bool) -> bool:
     if save.is_finished:
         return True
     if any(not file.whole and file.kind == named.kind for file in save.files):
@@ -132,86 +145,42 @@ def _is_complete(save: _Save, named: _File, earlier: list[_Save], is_alone: bool
         needed = functools.reduce(operator.and_, alike)
         return save.kinds[named.kind] >= needed[named.kind] if is_alone else needed <= save.kinds
     has_metadata = any(file.path.name == ".metadata" for file in save.files)
-    return is_alone or (save.is_closed and (save.has_exited or has_metadata))
+    has_trained_on = save.is_repeat and not save.writers and named.is_enough
+    return is_alone or (save.is_closed and (save.has_exited or has_metadata or has_trained_on))
 
 
-def _needs(named: _File, other: _File, is_alone: bool) -> bool:
+def _needs(named: File, other: File, is_alone: bool, recorded: list[Save]) -> bool:
     """Return whether the checkpoint of ``named`` is useless without ``other``, which was saved with it."""
     if other.kind == named.kind or (other.is_enough and not named.is_enough):
         return True
+    has_own_pace = any(
+        s.is_finished and other.kind in s.kinds and named.kind not in s.kinds for s in recorded
+    )
+    if is_alone or (named.is_enough and has_own_pace):
+        return False
     # A numbered checkpoint does not need a copy, such as last.pt, that each save replaces.
     common = os.path.commonpath([named.path.parent, other.path])
     own = named.path if named.is_enough else named.path.parent
-    is_numbered = [bool(re.search(r"\d", os.path.relpath(path, common))) for path in (own, other.path)]
-    return not is_alone and is_numbered != [True, False]
+    return [bool(re.search(r"\d", os.path.relpath(path, common))) for path in (own, other.path)] != [
+        True,
+        False,
+    ]
 
 
-def _saves(folder: Path) -> dict[tuple[int, int], _Save]:
-    """Return the recorded saves by their life and step, with the present names of their files."""
-    saves: dict[tuple[int, int], _Save] = {}
-    numbered: dict[tuple[str, int], _File] = {}
-    present: dict[Path, _File] = {}
-    exits = Counter[int]()
-    exited: set[int] = set()
-    for life, writer, record in _records(folder):
-        path = Path(record.path)
-        if record.event == "begin":
-            save = saves.setdefault((life, record.save), _Save())
-            if (old := present.get(path)) is not None:
-                old.is_replaced = True
-                if old in save.files:
-                    save.files.remove(old)
-            present[path] = numbered[writer, record.number] = _File(path, record)
-            save.files.append(present[path])
-            save.writers.add(writer)
-        elif record.event == "whole" and (file := numbered.get((writer, record.number))):
-            file.whole = record
-        elif record.event == "move":
-            _move(present, Path(record.source), path if record.path else None, saves, life)
-        elif record.event == "done" and (life, record.save) in saves:
-            saves[life, record.save].writers.discard(writer)
-        elif record.event == "exit":
-            exits[life] += 1
-            exited.update([life] if exits[life] == record.ranks else [])
-    saves = {key: save for key, save in sorted(saves.items()) if save.files}
-    last_steps = dict(saves.keys())
-    for (life, step), save in saves.items():
-        save.is_followed, save.has_exited = step < last_steps[life], life in exited
-    return saves
+def _updates(named: File, earlier: list[Save]) -> int:
+    """Return the number in the name of ``named`` that changes from save to save, or 0 if a word says
+    which is the step. The optimizer's count decides only in doubt, since SGD's begins anew in each life."""
+    updates, own = named.save.updates, _numbers(named)
+    others = (save for save in earlier if all(file.path != named.path for file in save.files))
+    files = (file for save in others for file in save.files if file.kind == named.kind)
+    pairs = (zip(own, _numbers(file), strict=False) for file in files)
+    changed = min(({new for new, old in pair if new != old} for pair in pairs), key=len, default=set[int]())
+    if not changed or changed & {updates, updates - 1}:
+        return updates
+    if NUMBERED.search(f"{named.path.parent.name}/{named.path.name}"):
+        return 0
+    return changed.pop() if len(changed) == 1 else updates
 
 
-def _move(
-    present: dict[Path, _File],
-    source: Path,
-    path: Path | None,
-    saves: dict[tuple[int, int], _Save],
-    life: int,
-) -> None:
-    """Rename the file or folder ``source`` to ``path``, or for None forget a temporary file."""
-    if source == path:
-        return
-    prefix = f"{source}/"
-    moved = [source] if source in present else [one for one in present if str(one).startswith(prefix)]
-    if path in present and not moved:
-        present.pop(path).is_replaced = True
-    for old in moved:
-        file = present.pop(old)
-        own = saves.get((life, file.begun.save), _Save()).files
-        if path is None:
-            own[:] = [one for one in own if one is not file]
-            continue
-        file.path = path / old.relative_to(source)
-        if (replaced := present.get(file.path)) is not None:
-            replaced.is_replaced = True
-            own[:] = [one for one in own if one is not replaced]
-        present[file.path] = file
-
-
-def _records(folder: Path) -> list[tuple[int, str, Record]]:
-    """Return each record with its life and its process, in their order. Clocks only order those of a step."""
-    found = []
-    for file in folder.glob("*-*-*.jsonl"):
-        for line in file.read_bytes().splitlines():
-            with contextlib.suppress(ValueError, TypeError):  # a kill has cut it
-                found.append((int(file.name.partition("-")[0]), file.stem, Record(*json.loads(line))))
-    return sorted(found, key=lambda one: (one[0], one[2].step, one[2].at))
+def _numbers(file: File) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", f"{file.path.parent.name}/{file.path.name}")]

@@ -1,8 +1,9 @@
-"""Records which files a rank's script begins and finishes when it saves, for ``_newest.py``.
+"""Records which files a rank's script begins and finishes when it saves, for ``_saves.py``.
 
 A *save* is what the ranks write between two optimizer steps. A thread's files belong to the step at which the
 optimizer's state was last taken. Each process has its own file of records, since appends of several hosts
-would overwrite each other on NFS.
+would overwrite each other on NFS. Before its first step a script has nothing new to save, so those files are
+recorded only if it has resumed, and may replace its checkpoint.
 """
 
 from __future__ import annotations
@@ -22,26 +23,29 @@ from typing import Any, Final, NamedTuple
 
 from ftruntime.step_count import StepCounter
 
-from ._names import CHECKPOINT, LOG_FILE, has_optimizer
+from ._names import CHECKPOINT, LOG_FILE, has_optimizer, kind_of_file
 
 VARIABLE: Final = "FTHSDP_SAVE_RECORDS"
+FORMAT: Final = 2  # it stands in the name of each file of records, from format 2 on
 EVENTS: Final = frozenset(("open", "os.rename", "os.remove", "os.truncate"))
 UNRELATED: Final = re.compile(
-    r"^/(dev/(?!shm/.*/)|proc/|sys/)|/(__pycache__|\.triton|torchinductor\w*|wandb)/"
+    r"^/(dev/(?!shm/.*/)|proc/|sys/)|/(__pycache__|\.triton|torchinductor\w*|wandb|\.fthsdp-kept-\w+)/"
 )
 TEXT: Final = re.compile(r"\.(json|md|yml|toml|jinja)$")
 AWAITED_SAVES: Final = 2  # the threads of a pool never end, so older saves are no longer awaited
+OPEN_S: Final = 1.0  # a file that another thread has begun so long ago is no longer about to be opened
 
 
 class Record(NamedTuple):
-    """One event of a process, at its optimizer ``step`` and the Unix time ``at``.
+    """One event of a process, at the Unix time ``at``. The process knows a save by its ``step``, which grows
+    from 0 whatever optimizer steps. All ranks know it by ``save``, the optimizer's own count.
 
     event  meaning
     -----  ---------------------------------------------------------------------------------------------
-    begin  the script begins ``path``, the process's file ``number``, for the save of step ``save``
+    begin  the script begins ``path``, the process's file ``number``
     whole  that file is closed, with ``size`` bytes, or -1 if another rank has moved it already
     move   it renames ``source`` to ``path``, or deletes it if ``path`` is empty
-    done   it has trained on after the save of step ``save``
+    done   it has trained on after the save
     exit   it ends without an exception
 
     is_binary:      the file may hold tensors, unlike a JSON file beside them
@@ -65,8 +69,38 @@ class Record(NamedTuple):
     least_bytes: int = 0
 
 
+class Resumed(NamedTuple):
+    """Tells the ranks of the checkpoint that their start is given. ``names`` are the kinds of the names of
+    the files that the script has saved."""
+
+    updates: int
+    has_optimizer: bool
+    names: list[str]
+
+    def knows(self, path: Path) -> bool:
+        """Return whether ``path`` has one of the names, or a draft's name that is made of one."""
+        kind = kind_of_file(path.name)
+        return any(name in kind for name in self.names)
+
+
+def note_resumed(folder: Path, resumed: Resumed | None) -> None:
+    """Leave ``resumed`` for the next start. Raises OSError."""
+    (folder / "resumed").write_text(json.dumps(resumed))  # in place, since NFS may hide a new file
+
+
+def read_resumed(folder: Path) -> Resumed | None:
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return Resumed(*json.loads((folder / "resumed").read_bytes()))
+    return None
+
+
+class _Save(NamedTuple):
+    step: int
+    updates: int
+
+
 class _File(NamedTuple):
-    save: int
+    save: _Save
     number: int
     is_binary: bool
     has_optimizer: bool = False
@@ -83,8 +117,15 @@ class SaveRecorder:
         self._ranks = int(os.environ["WORLD_SIZE"])
         self._numbers = itertools.count()
         self._pid = os.getpid()
-        self._taken_step = 0  # at which the optimizer's state was last taken
-        self._buffered = (0, False)  # the last step at which torch.save wrote to memory, and ``is_enough``
+        self.resumed = resumed = read_resumed(folder)
+        self._count = 0  # the counter's
+        self._now = _Save(0, resumed.updates if resumed else 0)
+        # The last for which the optimizer's state was taken. Before the first step, no hook shows that.
+        self._taken = self._now if resumed and resumed.has_optimizer else None
+        self._buffered: _Save | None = (
+            None  # the last for which torch.save wrote to memory what ``is_enough``
+        )
+        self._begun_s = 0.0  # when the last file was
         self._has_warned = False
         self.forget()
         self._write("start")  # NFS may show a new file to the launcher only after a minute
@@ -94,12 +135,12 @@ class SaveRecorder:
         self._lock = threading.RLock()
         self._inside = threading.local()  # the recorder opens files too
         self._open: dict[Path, _File] = {}
-        self._paths: dict[Path, int] = {}  # of the awaited saves
-        self._writers: dict[int, set[threading.Thread]] = {}  # the background threads of each awaited save
+        self._paths: dict[Path, _Save] = {}  # of the awaited saves
+        self._writers: dict[_Save, set[threading.Thread]] = {}  # background threads of each awaited save
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Take in one of Python's audit events."""
-        if event not in EVENTS or getattr(self._inside, "is_set", False) or not self._counter.count.step:
+        if event not in EVENTS or not self._is_recording():
             return
         if event == "open" and not (arguments[2] & (os.O_TRUNC | os.O_CREAT) and ~arguments[2] & os.O_APPEND):
             return
@@ -110,6 +151,7 @@ class SaveRecorder:
             if event == "os.rename":
                 self._renamed(_absolute(arguments[0]), path)
             elif event == "os.remove":
+                self._note_closed()  # it may be the old checkpoint, which the script no longer needs
                 if self._paths.get(path) == self._save():  # a temporary file
                     self._open.pop(path, None)
                     self._write("move", source=str(path))
@@ -118,14 +160,14 @@ class SaveRecorder:
 
     def native_save(self, save: Callable[[Any], object], content: Any, target: Any, is_torch: bool) -> object:
         """Call ``save``, which writes ``content`` to the path or file that it is given, for ``target``."""
-        if not self._counter.count.step or getattr(self._inside, "is_set", False):
+        if not self._is_recording():
             return save(target)
         is_path = isinstance(target, str | os.PathLike)
         path = _absolute(target if is_path else getattr(target, "name", None))
         is_enough = is_torch and self._is_enough(content)
         if path is None:
             if is_enough:
-                self._buffered = self._save(), True
+                self._buffered = self._save()
             return save(target)
         # A kill must not destroy the only checkpoint of a script that overwrites it.
         overwrites = is_path and is_torch and path.is_file() and not path.is_symlink()
@@ -138,6 +180,10 @@ class SaveRecorder:
         self._inside.is_set = True
         try:
             result = save(written if is_safe else target)
+            if file is not None:
+                file = file._replace(has_optimizer=has_optimizer(content), is_enough=is_enough)
+                with self._lock, contextlib.suppress(OSError, ValueError):
+                    self._saved(file, written, path, None if is_path else target)
             if is_safe:
                 shutil.copymode(path, written)
                 written.replace(path)
@@ -147,39 +193,42 @@ class SaveRecorder:
             raise
         finally:
             self._inside.is_set = False
-        with self._recording():
-            if file is not None:
-                file = file._replace(has_optimizer=has_optimizer(content), is_enough=is_enough)
-                if is_safe:
-                    self._write("move", source=str(written), path=str(path))
-                    self._paths[path] = file.save
-                if not is_path:  # the script may add to it
-                    self._open[path] = file
-                if is_path or is_enough:
-                    getattr(target, "flush", str)()
-                    self._whole(path, file)
         return result
+
+    def _saved(self, file: _File, written: Path, path: Path, opened: Any) -> None:
+        """Record that ``file`` is ``written``, and about to be renamed to ``path`` if that differs."""
+        if opened is not None:  # the script may add to it
+            self._open[path] = file
+        if opened is None or file.is_enough:
+            getattr(opened, "flush", str)()
+            self._whole(written, file)
+        if written != path:
+            self._write("move", source=str(written), path=str(path))
+            self._paths[path] = file.save
 
     def noted(self) -> None:
         """Take in a change of the counter."""
         count = self._counter.count
+        if count.step != self._count:  # optimizers that step together have one count, and share their saves
+            self._count, self._now = count.step, _Save(self._now.step + 1, count.step)
         if count.is_saving:
-            self._taken_step = count.step
+            self._taken = self._now
         if not self._writers or getattr(self._inside, "is_set", False):
             return
         # Another thread counts compiled steps, up to a second late, and so perhaps during a save.
-        last_step = count.step - (threading.current_thread() is not threading.main_thread())
+        last_step = self._now.step - self._is_in_background()
         with self._recording():
-            if passed := [save for save in self._writers if save < last_step]:
+            passed = [save for save in self._writers if save.step < last_step]
+            if passed or time.monotonic() > self._begun_s + OPEN_S:  # an evaluation may follow for minutes
                 self._note_closed()
             for save in passed:
                 is_open = any(file.save == save and file.is_binary for file in self._open.values())
                 if not (is_open or any(thread.is_alive() for thread in self._writers[save])):
-                    self._write("done", save=save)
+                    self._write("done", save)
                     self._drop(save)
 
     def exiting(self) -> None:
-        if self._counter.count.step and not hasattr(sys, "last_value") and os.getpid() == self._pid:
+        if self._is_recording() and not hasattr(sys, "last_value") and os.getpid() == self._pid:
             with self._recording():
                 self._note_closed()
                 self._write("exit")
@@ -193,21 +242,34 @@ class SaveRecorder:
         finally:
             self._inside.is_set = False
 
+    def _is_recording(self) -> bool:
+        count = self._counter.count
+        if getattr(self._inside, "is_set", False) or count.has_trainer:
+            return False
+        return bool(count.step or (self.resumed and os.getpid() == self._pid))  # no worker of a loader
+
+    def _is_saved_again(self, path: Path) -> bool:
+        return not self._now.step and self.resumed is not None and self.resumed.knows(path)
+
     def _is_in_background(self) -> bool:
         return threading.current_thread() is not threading.main_thread()
 
-    def _save(self) -> int:
-        return (self._is_in_background() and self._taken_step) or self._counter.count.step
+    def _save(self) -> _Save:
+        taken = self._taken
+        return taken if taken and taken.step and self._is_in_background() else self._now
 
     def _begin(self, path: Path, has_tensors: bool = False) -> _File | None:
         """Record that the script begins to write ``path``, unless that is no part of a checkpoint."""
         save = self._save()
-        is_taken = save == self._taken_step
-        is_named = bool(CHECKPOINT.search(path.name)) or (is_taken and os.getpid() == self._pid)
+        is_taken = save == self._taken
+        may_belong = bool(save.step) or self._is_saved_again(path)  # a start may unpack a whole dataset
+        is_named = bool(CHECKPOINT.search(path.name)) or (
+            may_belong and is_taken and os.getpid() == self._pid
+        )
         is_binary = has_tensors or (is_named and not TEXT.search(path.name))
         if UNRELATED.search(str(path)) or (LOG_FILE.search(path.name) and not has_tensors):
             return None
-        if not (is_binary or save in self._writers):
+        if not (is_binary or (may_belong and save in self._writers)):
             return None
         self._note_closed()
         writers = self._writers.setdefault(save, set())
@@ -215,11 +277,11 @@ class SaveRecorder:
             writers.add(threading.current_thread())
         for older in sorted(self._writers)[:-AWAITED_SAVES]:
             self._drop(older)
-        self._paths[path] = save
-        is_enough = is_binary and self._buffered == (save, True)
+        self._paths[path], self._begun_s = save, time.monotonic()
+        is_enough = is_binary and self._buffered == save
         file = _File(save, next(self._numbers), is_binary, is_enough=is_enough)
         facts = {"is_binary": is_binary, "has_optimizer": is_taken, "least_bytes": self._least_bytes()}
-        self._write("begin", save=save, number=file.number, path=str(path), **facts)
+        self._write("begin", save, number=file.number, path=str(path), **facts)
         return file
 
     def _renamed(self, source: Path | None, path: Path) -> None:
@@ -234,7 +296,8 @@ class SaveRecorder:
             return
         elif source.is_file() and not source.is_symlink() and not CHECKPOINT.search(source.name):
             # Native code may have written it. The audit event comes before the rename.
-            if CHECKPOINT.search(path.name) and (file := self._begin(path)) is not None:
+            is_named = CHECKPOINT.search(path.name) or self._is_saved_again(path)
+            if is_named and (file := self._begin(path)) is not None:
                 self._whole(source, file)
             return
         self._write("move", source=str(source), path=str(path))
@@ -251,7 +314,7 @@ class SaveRecorder:
     def _whole(self, path: Path, file: _File) -> None:
         self._write("whole", size=path.stat().st_size if path.exists() else -1, **file._asdict())
 
-    def _drop(self, save: int) -> None:
+    def _drop(self, save: _Save) -> None:
         del self._writers[save]
         self._paths = {path: one for path, one in self._paths.items() if one != save}
         self._open = {path: file for path, file in self._open.items() if file.save != save}
@@ -265,19 +328,21 @@ class SaveRecorder:
             or (isinstance(part, dict) and any(map(torch.is_tensor, part.values())))
             for part in parts
         )
-        return has_weights and (has_optimizer(content) or self._save() != self._taken_step)
+        return has_weights and (has_optimizer(content) or self._save() != self._taken)
 
     def _least_bytes(self) -> int:
         """Half of the trained weights in 16 bits: shards may be uneven, and a file may hold only a part."""
         optimizers = list(self._counter.optimizers)
         groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-        weights = sum(one.numel() for group in groups for one in group["params"] if one.requires_grad)
-        return int(weights) // self._ranks
+        trained = {one for group in groups for one in group["params"] if one.requires_grad}
+        return int(sum(one.numel() for one in trained)) // self._ranks
 
-    def _write(self, event: str, **fields: Any) -> None:
-        record = Record(event, self._counter.count.step, time.time(), self._ranks, **fields)
+    def _write(self, event: str, save: _Save | None = None, **fields: Any) -> None:
+        step, updates = save or self._now
+        record = Record(event, step, time.time(), self._ranks, updates, **fields)
+        path = self._folder / f"{self._name}-{os.getpid()}.{FORMAT}.jsonl"
         try:  # NFS sends a file's changes when it is closed
-            with open(self._folder / f"{self._name}-{os.getpid()}.jsonl", "a", encoding="utf-8") as file:
+            with open(path, "a", encoding="utf-8") as file:
                 file.write(json.dumps(record) + "\n")
         except OSError as error:
             if not self._has_warned:

@@ -20,7 +20,9 @@ from fthsdp.cli import main
 from ftruntime import resume_check, step_count
 from ftruntime.launch._resume import RECORDS, begin_launch, next_arguments
 from ftruntime.launch.command import launch
+from ftruntime.launch.rules.plain_script import PlainScript
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.script_saves import _saves
 from tests.processes import Processes, free_port_pair
 
 
@@ -159,7 +161,11 @@ def life(tmp_path, monkeypatch):
             process = multiprocessing.get_context("fork").Process(target=rank, args=arguments)
             process.start(), process.join(120)
             assert process.exitcode == -signal.SIGKILL
-        return " ".join(next_arguments(text, tmp_path / "run", True)).replace(f"{tmp_path}/", "")
+        try:
+            arguments = next_arguments(text, (), tmp_path / "run", PlainScript(True, False))
+        except FileExistsError:
+            return "ends"
+        return " ".join(arguments).replace(f"{tmp_path}/", "")
 
     torch.optim.Adam([torch.zeros(1)])  # which imports much
     return run
@@ -170,19 +176,19 @@ def life(tmp_path, monkeypatch):
     ("save", "text", "named"),
     [
         (numbered, "{file}", ["", "ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt"]),
-        (numbered, "--step={step}", ["", "", "--step=10", "--step=20"]),
+        (numbered, "--step={step}", ["", "ends", "--step=10", "--step=20"]),
         (with_a_copy, "{file}", ["ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt", "ckpt-20.pt"]),
         (with_the_best, "{file}", ["", "ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt"]),
-        (pickled, "{file}", ["", "", "state-10.pkl", "state-10.pkl"]),
-        (pickled_in_place, "{file}", ["", "", "", ""]),
-        (in_parts, "{folder}", ["", "", "step-10", "step-10"]),
-        (in_a_renamed_folder, "{folder}", ["", "", "step-10", "step-20"]),
+        (pickled, "{file}", ["", "ends", "state-10.pkl", "state-10.pkl"]),
+        (pickled_in_place, "{file}", ["", "ends", "ends", "ends"]),
+        (in_parts, "{folder}", ["ends", "ends", "step-10", "step-10"]),
+        (in_a_renamed_folder, "{folder}", ["ends", "ends", "step-10", "step-20"]),
         (by_dcp, "{folder}", ["", "step-10", "step-10", "step-20"]),
         (in_a_pool, "{file}", ["", "ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt"]),
         (without_an_optimizer, "{file}", ["", "ckpt-10.pt", "ckpt-10.pt", "ckpt-20.pt"]),
     ],
 )
-def test_a_kill_in_or_just_after_a_save_leaves_a_complete_checkpoint_or_none(
+def test_a_kill_in_or_just_after_a_save_leaves_a_complete_checkpoint_or_ends_the_job(
     life, tmp_path, save, text, named
 ):
     found = []
@@ -201,7 +207,9 @@ def test_a_kill_while_the_only_checkpoint_is_replaced_leaves_the_earlier_one(lif
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("saves", "is_torn", "named"), [(1, True, ""), (2, True, "10"), (2, False, "20")])
+@pytest.mark.parametrize(
+    ("saves", "is_torn", "named"), [(1, True, "ends"), (2, True, "10"), (2, False, "20")]
+)
 def test_a_save_that_one_rank_has_not_begun_is_not_named(life, saves, is_torn, named):
     assert life(sharded, saves, is_torn, "{step}", ranks=2) == named
 
@@ -213,6 +221,66 @@ def test_a_checkpoint_that_was_cut_or_deleted_since_is_passed_over(life):
     assert life(numbered, 0, False, "{file}") == "ckpt-20.pt"
     os.remove("ckpt-20.pt")
     assert life(numbered, 0, False, "{file}") == "ckpt-10.pt"
+
+
+@pytest.mark.slow
+def test_no_start_may_overwrite_a_damaged_checkpoint_until_the_user_decides(life, tmp_path):
+    def start(*command):
+        return next_arguments("-r {file}", command, tmp_path / "run", PlainScript(True, True))
+
+    assert life(in_place, 2, True, "{file}") == "last.pt"
+    os.truncate("last.pt", 100)
+    for command in (["a.py"], ["a.py", "-r", "pretrained.pt"]):
+        with pytest.raises(FileExistsError, match=f"overwrite {tmp_path}/last.pt: .* another --folder"):
+            start(*command)
+    assert start("a.py", "-r", "last.pt") == ()
+    os.remove("last.pt")
+    assert list(tmp_path.glob(".last.pt.*")) and start("a.py") == ()
+
+
+@pytest.mark.slow
+def test_a_script_that_has_saved_only_metrics_may_begin_anew(life):
+    def metrics(script, is_torn):
+        script.optimizer.add_param_group({"params": [torch.zeros(10_000, requires_grad=True)]})
+        torch.save(torch.zeros(3), "losses.pt")
+
+    assert life(metrics, 2, False, "{file}") == ""
+
+
+@pytest.mark.slow
+def test_a_file_that_the_script_saves_at_its_own_pace_is_no_part_of_the_checkpoint(life):
+    def save(script, is_torn):
+        in_place(script, is_torn)
+        for _ in range(3):
+            torch.save(script.model.state_dict(), "average.pt")
+            script.step()
+
+    assert life(save, 2, False, "{folder}").startswith("/")
+
+
+@pytest.mark.slow
+def test_a_start_reads_no_more_records_after_ten_times_as_many_saves(life, monkeypatch):
+    def often(script, is_torn):
+        in_place(script, is_torn)
+        script.steps += 9
+
+    parsed, parse = [], _saves._parsed
+    monkeypatch.setattr(
+        _saves, "_parsed", lambda name, content: parsed.append(content) or parse(name, content)
+    )
+    read_bytes = []
+    for saves in (60, 600):
+        parsed.clear()
+        assert life(often, saves, False, "{file}") == "last.pt"
+        read_bytes.append(sum(map(len, parsed)))
+    assert read_bytes[1] <= 1.5 * read_bytes[0]
+
+
+def test_records_of_a_later_format_are_refused(tmp_path):
+    (tmp_path / RECORDS).mkdir()
+    (tmp_path / RECORDS / "0-0-7.3.jsonl").touch()
+    with pytest.raises(OSError, match="install a newer fthsdp"):
+        next_arguments("{file}", (), tmp_path, PlainScript(True, False))
 
 
 SCRIPT = """
@@ -284,6 +352,31 @@ def test_the_error_for_a_script_that_has_begun_anew_advises_the_option(tmp_path)
         assert job.statuses() == [1] and "--resume='--resume {file}'" in job.output.splitlines()[-1]
         job.fthsdp("launch", "--nproc-per-node", 2, "--resume=--resume {file}", "train.py", "--epochs", 4)
         assert job.statuses() == [2] and "another --folder" in job.output.splitlines()[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.forks
+@pytest.mark.parametrize("hosts", [1])
+def test_a_new_launch_ends_before_the_script_overwrites_what_it_does_not_load(tmp_path, hosts):
+    def launch(resume, epochs):
+        line = [f"--nnodes={hosts}", f"--nproc-per-node={2 // hosts}", "--master-addr=127.0.0.1", resume]
+        line.append(f"--master-port={free_port_pair()}")
+        with Processes(tmp_path, FTHSDP_TOKEN="a secret of this test") as job:
+            for node in range(hosts):
+                job.fthsdp("launch", *line, f"--node-rank={node}", "train.py", "--epochs", epochs)
+            return job.statuses(), job.output
+
+    (tmp_path / "train.py").write_text(SCRIPT)
+    assert launch(RESUME, 1)[0] == [0] * hosts
+    checkpoint = tmp_path / "checkpoint-0.pth"
+    saved = checkpoint.read_bytes()
+    statuses, output = launch("--resume=--epochs 2", 2)
+    assert statuses == [1] * hosts and "did not load its checkpoint" in output, output
+    assert checkpoint.read_bytes() == saved
+    checkpoint.write_bytes(saved + b"no longer as it was saved")
+    statuses, output = launch(RESUME, 2)
+    assert statuses == [1] * hosts and f"could overwrite {checkpoint}" in output, output
+    assert checkpoint.read_bytes().startswith(saved) and starts(tmp_path) == [[0, 0]] * 2
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,10 @@ TO_RESUME: Final = (
     "for later restarts give fthsdp launch --resume='--resume {file}' or the like; "
     "--max-restarts restarts it anyway, and may overwrite its checkpoints"
 )
+TO_LOAD: Final = (
+    "give --resume the arguments that make it do so, or give another --folder for a new experiment; "
+    "--max-restarts starts it anyway, and may overwrite its checkpoints"
+)
 
 
 class PlainScript:
@@ -27,6 +31,7 @@ class PlainScript:
     is_expected:  the script is taken for a plain one even before its first step
     is_asked:     the user has asked for restarts
     count:        of the newest life
+    refusal:      why the newest life was not started, if no restart can help
     """
 
     def __init__(self, is_expected: bool, is_asked: bool) -> None:
@@ -39,6 +44,7 @@ class PlainScript:
         self._errors: set[int] = set()  # those that have ended a life since the last checkpoint
         self._is_repeating = False
         self.count = StepCount()
+        self.refusal = ""
 
     @property
     def is_plain(self) -> bool:
@@ -55,9 +61,15 @@ class PlainScript:
         elif count.loaded_at or count.began > self._first.began:
             self._has_resumed = True
 
+    def has_saved(self, since: float) -> None:
+        """Take in that the script has trained and saved ``since`` a Unix time, perhaps in another launch."""
+        if not self._first.step:
+            self._first = StepCount(step=1, began_at=since)
+            self._saved = StepCount(saves=1)
+
     def earlier(self, launched_at: float) -> Earlier | None:
         """Return the work that the next life has to continue, or None if there can be none."""
-        if self.has_trainer or not self._failure:
+        if self.has_trainer or not (self._failure or self._first.step):
             return None
         first = self._first
         return Earlier(
@@ -74,6 +86,11 @@ class PlainScript:
         """Take in the end of a life. Return why the script must not be restarted, or "". A life that
         ``was_long`` may have trained unseen, as in another process."""
         before, self._failure = self._failure, end.reason
+        if refusal := self.refusal:
+            self.refusal = ""  # an operator may revive the replica
+            return refusal
+        if self.count.starts_over and not before:
+            return f"the script was stopped, because it did not load its checkpoint: {TO_LOAD}"
         if self.count.starts_over:
             return f"{before}; its restart was stopped, because the script did not resume: {TO_RESUME}"
         if not self._is_asked and self._count_error(end, cause):
