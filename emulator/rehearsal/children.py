@@ -23,6 +23,7 @@ from ftruntime.launch.ranks.forks import PR_SET_CHILD_SUBREAPER
 from ..gpu import management
 from ..gpu._build import build_backend
 from ..gpu.models import VISIBLE_DEVICES
+from ._orphans import child_pids
 from .settings import SETTINGS_VARIABLE, Rehearsal
 
 SETTINGS = "rehearsal.pickle"
@@ -36,7 +37,7 @@ class Children:
             nvml = management.build_nvml()  # first, since another process may be compiling the rest
             build_backend()  # here, so that an error is reported once
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
-        self._earlier = _child_pids()
+        self._earlier = child_pids()
         self._folder = folder = Path(tempfile.mkdtemp(prefix="fthsdp-mock-gpu-"))
         os.environ[SETTINGS_VARIABLE] = str(folder / SETTINGS)
         os.environ.update(hook_variables("emulator.rehearsal.rank"))
@@ -62,7 +63,7 @@ class Children:
 
         As their subreaper, this process adopts them all, even torchrun's workers in their separate sessions.
         """
-        while left := _child_pids() - self._earlier:
+        while left := child_pids() - self._earlier:
             for pid in left:
                 with contextlib.suppress(OSError):
                     os.kill(pid, signal.SIGKILL)
@@ -71,12 +72,3 @@ class Children:
                 self._earlier.add(pid)
         del os.environ[HOOK]  # it needs the folder
         shutil.rmtree(self._folder, ignore_errors=True)
-
-
-def _child_pids() -> set[int]:
-    pids = set()
-    for status in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            if int(status.read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
-                pids.add(int(status.parent.name))
-    return pids

@@ -8,7 +8,7 @@ import reprlib
 import weakref
 import zlib
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 from typing import ClassVar
 
 from msgspec import Struct
@@ -41,12 +41,14 @@ from ftruntime.train.state.trainee import TorchTrainee
 from ..gpu.machine import Machine
 from ..timing._commit import commit_work
 from ..timing.recording import LAUNCH, SYNC_STREAM
-from ._shard_survey import survey
+from ._extra_loaders import LIMIT_S, ExtraLoaders, batch_hash
+from ._shard_survey import common_firsts, survey
+from ._start_phase import Phase, own_phase
 from ._timed_all_reduce import TimedAllReduce
 from .fed_samples import StreamCheck, data_ranks
 from .light_ranks import Pass
 from .progress import busy_file
-from .report import OpenedShards, RealPart, Sizes, Unexamined, read_reports, report
+from .report import SURVEY_S, OpenedShards, RealPart, Sizes, Unexamined, read_reports, report
 from .script_driver import RehearsedDriver
 from .settings import Rehearsal
 from .striking import injector_of
@@ -148,22 +150,51 @@ class RehearsedExecution(Execution):
         self._pass = Pass(0, 1 if isinstance(feed, SourceFeed) else feed.batch, layout.batch_ranks, parts)
         if (own := parts[self.me.position]) != layout.batch_index:
             machine.warn(f"it reads share {layout.batch_index} of the samples, and its mesh says share {own}")
-        if isinstance(feed, IteratedFeed) and self.rehearsal.replicas:
-            body.verify_fed = StreamCheck(feed, layout.batch_ranks, machine.warn)
         if (totals := body._form.totals) and sum(totals.bucket_bytes) > machine.compute_bytes:
             vars(body)["_tally"] = lambda batches: None  # they are summed in a tensor without values
-        if isinstance(feed, IteratedFeed) and self.rehearsal.folded:
-            self._survey_shards(feed)
+        if isinstance(feed, IteratedFeed):
+            self._watch_stream(body, layout.batch_ranks, feed)
 
-    def _survey_shards(self, feed: IteratedFeed) -> None:
+    def _watch_stream(self, body: Body, ranks: int, feed: IteratedFeed) -> None:
+        loaders = ExtraLoaders(feed)
+        if not self.rehearsal.replicas:
+            self._survey_shards(feed, loaders)
+            return
+        instead = f"not compared with a second reader, once such loaders had taken {LIMIT_S:g} s"
+        left_out = partial(self.machine.substitute, "batches of further shards", instead)
+        body.verify_fed = check = StreamCheck(feed, ranks, self.machine.warn, loaders, left_out)
+        # The audit asks twice, once the feed is open. Its own probe builds 16 loaders, however slow they are.
+        vars(feed)["probe"] = cache(partial(self._first_batches, feed, check, loaders))
+
+    def _first_batches(self, feed: IteratedFeed, check: StreamCheck, loaders: ExtraLoaders) -> dict[str, str]:
+        """Return the hashes by which the checker compares the data of processes, and survey the shards. A
+        restart reads only its own shard, for which ``check`` needs a loader anyway."""
+        firsts = {}
+        for stream in feed._own[:1] if feed._stride == 1 else ():
+            shard = feed._shard(stream)
+            if (first := check.first_hash(shard)) == batch_hash(feed._reader(stream)):
+                firsts[shard] = first
+        if not self.me.life:
+            limit_s = SURVEY_S / 2 if self.rehearsal.folded and feed._stride == 1 else SURVEY_S
+            common, is_whole = common_firsts(feed, loaders, limit_s)
+            firsts |= common
+            if not is_whole:
+                instead = f"compared between processes only for as many shards as they read in {limit_s:g} s"
+                self.machine.substitute("the shards' first batches", instead)
+        self._survey_shards(feed, loaders)
+        return {f"the first batch of shard {n} of {feed._shards}": first for n, first in firsts.items()}
+
+    def _survey_shards(self, feed: IteratedFeed, loaders: ExtraLoaders) -> None:
         rehearsal = self.rehearsal
+        if not rehearsal.folded:
+            return
         if feed._stride > 1:  # one loader serves all shards
             if feed._shares > 1:
                 self.machine.substitute("the data of ranks without the script", "not opened")
             return
         index = self.me.replica * len(rehearsal.real_ranks) + rehearsal.real_ranks.index(self.me.position)
         if not any(isinstance(r, OpenedShards) and r.index == index for r in read_reports(rehearsal.folder)):
-            report(rehearsal.folder, survey(feed, index, rehearsal.processes, self.machine.warn))
+            report(rehearsal.folder, survey(feed, index, rehearsal.processes, self.machine.warn, loaders))
 
     def _doom_device(self, kind: str) -> None:
         self.machine.fault = self._injector.fail_device
@@ -272,7 +303,10 @@ class RehearsedExecution(Execution):
         faults that are due. Raises ConfigError if the first step shows that the round timeout is
         too short."""
         self._name_parts()
+        own_phase.enter(Phase.WARM_UP)
         for work in steps(self._injector, ordered):
+            if work.purpose is Purpose.STEP:
+                own_phase.enter(Phase.FIRST_STEP)
             for byte in bytes_to_spoil(self._injector, self.trainee):
                 self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))
             flops = self.machine.flops
@@ -284,6 +318,8 @@ class RehearsedExecution(Execution):
             self._mark_busy(True)
             yield given
             self._mark_busy(False)
+            if work.purpose is Purpose.STEP:
+                own_phase.enter(Phase.STARTED)
             if work.purpose is Purpose.STEP and not self.trainee.place.on_cpu:
                 self._record_commit()
             if work.is_ordered:

@@ -8,12 +8,13 @@ import torch
 
 from ftruntime.driver.worker import Fed
 from ftruntime.train.feeds import Batch
-from ftruntime.train.feeds.bookmarks import Bookmarks
 from ftruntime.train.feeds.content import fingerprint
 from ftruntime.train.feeds.iterated import IteratedFeed
-from ftruntime.train.feeds.shard_reader import IDLE, ShardReader
+from ftruntime.train.feeds.shard_reader import ShardReader
 from ftruntime.train.model.layout import SAME_SAMPLES, ReplicaLayout
 from ftruntime.train.model.replica_collectives import gathered
+
+from ._extra_loaders import LIMIT_S, ExtraLoaders, batch_hash
 
 MAX_READERS = 4  # each may have worker processes
 
@@ -32,10 +33,21 @@ def data_ranks(layout: ReplicaLayout) -> list[int]:
 
 class StreamCheck:
     """Compares each batch that ``feed`` hands out with that of a reader which starts at the shard's
-    beginning, and so knows no bookmark, cache or restart. ``found`` gets a line about each difference."""
+    beginning, and so knows no bookmark, cache or restart. ``found`` gets a line about each difference.
 
-    def __init__(self, feed: IteratedFeed, ranks: int, found: Callable[[str], object]) -> None:
-        self._feed = feed
+    Once the ``loaders`` have used up their time, it opens no further shard, and calls ``left_out`` instead.
+    """
+
+    def __init__(
+        self,
+        feed: IteratedFeed,
+        ranks: int,
+        found: Callable[[str], object],
+        loaders: ExtraLoaders | None = None,
+        left_out: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._loaders = loaders or ExtraLoaders(feed)
+        self._left_out = left_out
         self._ranks = ranks
         self._found = found
         self._readers: dict[int, ShardReader] = {}  # by shard, the least recently used first
@@ -50,6 +62,10 @@ class StreamCheck:
                 break
             shard = stream * self._ranks + asked.part
             number = start // (count * self._ranks)
+            if self._readers and shard not in self._readers and self._loaders.spent_s > LIMIT_S:
+                self._left_out()
+                runs.append((stream, start, count))
+                continue
             expected = self._read(shard, number)
             if expected == (fingerprint(batch.content) if batch.samples else ""):
                 runs.append((stream, start, count))
@@ -60,8 +76,11 @@ class StreamCheck:
                 self._found(f"it was fed other samples than batch {number} of shard {shard} of the stream")
         return asked if self._varies else asked._replace(runs=runs)
 
+    def first_hash(self, shard: int) -> str:
+        """Return the hash of the first batch of ``shard``, whose reader then stays open for the check."""
+        return self._read(shard, 0)
+
     def _read(self, shard: int, number: int) -> str:
-        reader = self._readers.pop(shard, None) or self._feed._open_shard(shard, Bookmarks(None, 1))
+        reader = self._readers.pop(shard, None) or self._loaders.open(shard, number)
         self._readers = dict([*self._readers.items(), (shard, reader)][-MAX_READERS:])
-        content, _ = reader.get(number)
-        return "" if content is IDLE else fingerprint(content)
+        return batch_hash(reader, number)

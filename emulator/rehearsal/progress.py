@@ -23,6 +23,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Commit
 
 from ._fault_words import in_words, replicas_hit
+from ._start_phase import FILES, slowest_phase
 from ._story import EVENTS, Event, Injected, timed
 from .faults import struck_file
 from .report import append_line
@@ -94,6 +95,8 @@ class ProgressWatch:
         self._earlier_config = self._config_version()  # of an earlier launch in this folder
         for name in (PROGRESS, COMMITS, STALL, EVENTS):
             (rehearsal.folder / name).unlink(missing_ok=True)
+        for file in rehearsal.folder.glob(f"{FILES}*"):
+            file.unlink()
 
     def restart_clock(self) -> None:
         """Count the job's time, and its time limits, from now on."""
@@ -208,11 +211,17 @@ class ProgressWatch:
     def _state(self) -> str:
         rehearsal = self._rehearsal
         if self._progress is None:
-            return f"{rehearsal.shape.ranks:,} ranks are starting"
+            # Under ``fthsdp launch``, a missing rank may also be waiting for its node.
+            processes = rehearsal.processes if rehearsal.command else 0
+            phase = slowest_phase(rehearsal.folder, range(rehearsal.replicas), processes)
+            return f"{rehearsal.shape.ranks:,} ranks are starting{phase and f': {phase}'}"
         step, until, replicas, _ = self._progress
         faults = f", {len(self._injected)}/{len(rehearsal.faults)} faults injected"
         end = f"/{until}" if until else ""
         up = f"{len(replicas)}/{rehearsal.replicas} replicas up"
+        down = set(range(rehearsal.replicas)) - set(replicas)
+        if down and (phase := slowest_phase(rehearsal.folder, down)):
+            up += f" (starting: {phase})"
         return f"{step}{end} steps done, {up}{faults if rehearsal.faults else ''}"
 
 

@@ -10,7 +10,7 @@ from typing import TypeAlias
 import msgspec
 
 FILE = "reports"
-SURVEY_S = 30.0  # for each process, to open the data shards of ranks without the script
+SURVEY_S = 10.0  # for each process, to open other ranks' data shards before its first step
 
 
 class Finding(msgspec.Struct, tag=True):

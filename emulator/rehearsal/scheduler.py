@@ -26,6 +26,7 @@ from ftruntime.launch.ranks.parent_death import WARNINGS
 from ftruntime.launch.ranks.processes import REAL_RANKS
 from ftruntime.launch.ranks.signals import INTERRUPTS, Insistence
 
+from ._orphans import reap_orphans
 from .faults import JOB_KINDS, has_struck, victims
 from .progress import OUTPUT, ProgressWatch, busy_file
 from .report import Stall, Stopped, report
@@ -103,6 +104,7 @@ def keep_node(main: Main) -> int:
     node = Task(main)
     with _forwarding_signals(node):
         while (status := node.revive()) is None:
+            reap_orphans([node.process.pid])
             time.sleep(POLL_S)
     return status if status >= 0 else 1
 
@@ -112,6 +114,7 @@ def run_in_fork(rehearsal: Rehearsal, main: Main) -> int:
     task = Task(main)
     with _forwarding_signals(task, partial(report, rehearsal.folder, Stopped())):
         while (status := task.process.poll()) is None:
+            reap_orphans([task.process.pid])
             time.sleep(POLL_S)
     return status if status >= 0 else 1
 
@@ -166,6 +169,7 @@ def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Callable[[], Sequence[Ma
                     with contextlib.suppress(subprocess.TimeoutExpired):
                         launcher.process.wait(END_S)
                     return 1
+                reap_orphans([task.process.pid for task in tasks])
                 time.sleep(POLL_S)
     finally:
         watch.show_events()

@@ -10,6 +10,7 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol.effects import Note
 
 from ._load_meter import LoadMeter
+from ._start_phase import Phase, own_phase
 from .light_ranks import LightProcesses, Pass
 from .pacing import Pacing
 from .striking import RehearsalInjector
@@ -31,6 +32,7 @@ class RehearsedDriver(StrikingDriver):
         self.arm(injector)
 
     def start(self, until: int = 0) -> None:
+        own_phase.enter(Phase.JOINING)
         if positions := self.rehearsal.light_ranks(self.address[1], self.config.fan_out):
             self._light = LightProcesses(self.rehearsal, self.settings, positions, self.injector.parent)
         if self.rehearsal.replicas and self.rank.leader is not None:

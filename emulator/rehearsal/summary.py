@@ -57,6 +57,7 @@ MAIN_SUBSTITUTES = {
     "dcp.save": "dcp.save",
     "folded ranks": "the ranks that --fold left out",
     "sampler shares": "the other ranks' shares of the sampler",
+    "batches of further shards": "the content of some batches (the loader is slow to build)",
 }
 
 
