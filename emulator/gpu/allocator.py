@@ -120,6 +120,8 @@ class Allocator:
         self.allocated, self.reserved, self.requested, self.count = (Statistic() for _ in range(4))
         self.peak_bytes = self.retries = self.failures = 0  # the peak is not reset by the program
         self.peak_reserved_bytes = 0
+        self.step_peak_bytes = 0  # of allocated memory, since a dry run has last reset it
+        self.kept_bytes = 0  # the peak of reserved memory, which the machine resets after the first step
         self.refused_bytes = 0  # what would have been allocated in all, if the last failure had succeeded
         self.uses: dict[int, Use] = {}  # by address
         self._at_peak: list[Use] | None = None  # None while nothing has been freed since the peak
@@ -156,6 +158,8 @@ class Allocator:
             self.peak_bytes = self.allocated.current
             self._at_peak = None
         self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.reserved.current)
+        self.step_peak_bytes = max(self.step_peak_bytes, self.allocated.current)
+        self.kept_bytes = max(self.kept_bytes, self.reserved.current)
         return block
 
     def free(self, block: Block, awaited: Clock | None = None) -> None:

@@ -138,6 +138,7 @@ def patch_cuda(machine: Machine) -> None:
     _patch_profiler()
     _patch_memory(machine)
     _patch_storage(machine)
+    _watch_loads(machine)
 
 
 def _scatter_to_one_gpu(module: Any, inputs: Any, kwargs: Any, device_ids: Sequence[int]) -> Any:
@@ -155,6 +156,7 @@ def _patch_initialization(machine: Machine) -> None:
     def set_device(device: int) -> None:
         machine.use(device)
         select(device)
+        machine.default_cause = ""
 
     functions: dict[str, Any] = {
         "is_initialized": lambda: machine.user_pid == os.getpid(),
@@ -165,6 +167,20 @@ def _patch_initialization(machine: Machine) -> None:
         replace(module, **{name: function for name, function in functions.items() if hasattr(module, name)})
     replace(torch.cuda.random, device_count=torch.cuda.device_count)
     replace(_C, _cuda_setDevice=set_device, _accelerator_setDeviceIndex=set_device)
+
+
+def _watch_loads(machine: Machine) -> None:
+    """Note the allocations of ``torch.load`` without ``map_location``, which go to the GPU that saved."""
+    restorer = torch.serialization._get_restore_location
+
+    def restore(storage: Any, location: str) -> Any:
+        before, machine.default_cause = machine.default_cause, "load"
+        try:
+            return restorer(None)(storage, location)
+        finally:
+            machine.default_cause = before
+
+    replace(torch.serialization, _get_restore_location=lambda to: restore if to is None else restorer(to))
 
 
 class _Nvtx:

@@ -48,6 +48,8 @@ def patch_distributed(machine: Machine) -> None:
     def new_group(size: int, rank: int, ranks: list[int], backend: str, *args: Any, **kwargs: Any) -> Any:
         if backend == "fake":
             return create(size, rank, ranks, backend, *args, **kwargs)
+        if not ranks:  # the default group
+            machine.world_rank = rank
         # Without a bound device, torch makes each subgroup anew instead of splitting a communicator.
         group, store = create(size, rank, ranks, BACKEND, *args, **{**kwargs, "device_id": None})
         if isinstance(group, MockGroup):

@@ -7,6 +7,7 @@ import os
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -119,6 +120,12 @@ class Machine:
     communicators: the NCCL process groups that have been used
     has_context: whether the CUDA context and NCCL take their part of the memory
     memory_errors: after so many out-of-memory errors, the memory has no limit
+    growth:      for each GPU, the memory that each line has made it reserve, by the line and the
+                 ``default_cause`` at that time
+    default_cause: why an allocation may be on GPU 0 at every rank: "unselected" until the program selects a
+                 GPU, "load" in a ``torch.load`` without ``map_location``, and otherwise ""
+    usual_peak_bytes: the highest ``step_peak_bytes`` that ``end_part`` has kept
+    world_rank:  this process's rank in the default process group
     in_flight:   the asynchronous collectives of each group
     fault:       if set, it is called before each kernel, to raise an error or to hang
     has_witnesses: whether large tensors have witnesses (``witnesses.py``)
@@ -158,6 +165,10 @@ class Machine:
         self.has_context = True
         self.memory_fractions = [1.0] * count
         self.memory_errors: int | None = None
+        self.growth = [Counter[tuple[str, str]]() for _ in range(count)]
+        self.default_cause = "unselected"
+        self.world_rank = 0
+        self.usual_peak_bytes = 0
         self.trend = Trend()
         self._warned: set[str] = set()
         self.in_flight = WeakSet[InFlight]()
@@ -233,6 +244,15 @@ class Machine:
             self.trend.end_step(fullest.requested.current, fullest.count.current)
             for allocator in self.allocators:
                 allocator.refused_bytes = 0
+                if self.trend.steps == 1:
+                    allocator.kept_bytes = allocator.reserved.current
+
+    def end_part(self, is_usual: bool) -> None:
+        """End a part of the program, whose peak of memory counts as usual unless a fault has changed it."""
+        with self.lock:
+            for allocator in self.allocators:
+                self.usual_peak_bytes = max(self.usual_peak_bytes, is_usual * allocator.step_peak_bytes)
+                allocator.step_peak_bytes = 0
 
     def _allocate(self, size: int, stream: Stream) -> int:
         with self.lock:
@@ -249,12 +269,15 @@ class Machine:
             if not allocator.peak_bytes:  # programs set these until their first allocation
                 settings = os.getenv("PYTORCH_CUDA_ALLOC_CONF", "") + os.getenv("PYTORCH_ALLOC_CONF", "")
                 allocator.expandable = "expandable_segments:True" in settings
+            reserved_bytes = allocator.peak_reserved_bytes
             try:
                 block = allocator.allocate(size, stream, capture.pool if capture else 0, origin(size))
             except MemoryError as error:
                 self.on_out_of_memory()
                 where = f"Rank {os.getenv('RANK', '0')}, GPU {device}, at {program_place()}"
                 raise MemoryError(f"CUDA out of memory. {error} {where}") from None
+            if grown_bytes := allocator.peak_reserved_bytes - reserved_bytes:
+                self.growth[device][program_place(), self.default_cause] += grown_bytes
             self._blocks[block.address] = block
             return block.address
 

@@ -45,6 +45,7 @@ from ._extra_loaders import LIMIT_S, ExtraLoaders, batch_hash
 from ._shard_survey import common_firsts, survey
 from ._start_phase import Phase, own_phase
 from ._timed_all_reduce import TimedAllReduce
+from ._usual_steps import UsualSteps
 from .fed_samples import StreamCheck, data_ranks
 from .light_ranks import Pass
 from .progress import busy_file
@@ -77,6 +78,7 @@ class RehearsedExecution(Execution):
     rehearsal: ClassVar[Rehearsal]
     machine: ClassVar[Machine]
     _measured = False
+    _usual: UsualSteps | None = None
     # ``adapt`` finds these, before there is an instance.
     _state: ClassVar[WitnessedState]
     _full_size: ClassVar[Ftar | None]  # the script's buckets and slots, if witnesses stand for its gradients
@@ -146,6 +148,9 @@ class RehearsedExecution(Execution):
             self._witnessed = WitnessedGradients(
                 machine, trainee, self._note_unexamined, self._full_size, place, layout
             )
+        if self.rehearsal.replicas:
+            self._usual = UsualSteps(machine, self.config.replicas)
+            self._witnessed.on_update = self._usual.updated
         parts = data_ranks(layout)
         self._pass = Pass(0, 1 if isinstance(feed, SourceFeed) else feed.batch, layout.batch_ranks, parts)
         if (own := parts[self.me.position]) != layout.batch_index:
@@ -310,6 +315,8 @@ class RehearsedExecution(Execution):
             for byte in bytes_to_spoil(self._injector, self.trainee):
                 self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))
             flops = self.machine.flops
+            if self._usual is not None:
+                self._usual.computes(work)
             if self.rehearsal.on_cpu:
                 self._injector.fail_device()
             given = self._witnessed.for_script(work)

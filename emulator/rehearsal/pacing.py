@@ -27,6 +27,7 @@ from ftruntime.protocol.record import Stance
 from ftruntime.protocol.session import Session
 from ftruntime.stores.query import Connect
 
+from ..timing.recording import MIN_STEPS_IF_DROPPED
 from .faults import has_struck
 from .progress import Progress, patience_s, report_stall, write_commit, write_progress
 from .report import EXTENDED, Substitute, report
@@ -53,6 +54,7 @@ class Pacing:
         self._incarnations: object = None
         self._fault_is_due = self._awaits_fault()
         self._noted_round = 0
+        self._whole_steps = 0  # the newest commits in a row that all replicas have trained
 
     def note_commits(self) -> None:
         """Write the commits that this leader has newly seen, from which the recoveries are shown."""
@@ -61,6 +63,8 @@ class Pacing:
             for commit in head.chain:
                 if commit.round > self._noted_round:
                     write_commit(self._rehearsal.folder, commit)
+                    is_whole = len(commit.contributors) == self._driver.config.replicas
+                    self._whole_steps = self._whole_steps + 1 if is_whole else 0
             self._noted_round = head.end.round
 
     def before_vote(self, round: Round, vote: Callable[[], object]) -> None:
@@ -140,10 +144,17 @@ class Pacing:
             if PHASE_POINTS.get(fault.phase or "", fault.point) in (*STEP_POINTS, *COMMIT_POINTS)
         )
 
+    def _lacks_usual_steps(self, head: Head) -> bool:
+        """Return whether the prediction needs more steps with all replicas. It gets them only if the job is
+        beyond the script's end already, since a script may fail there."""
+        is_whole = len(head.plan.contributors) == self._driver.config.replicas
+        return is_whole and head.until > self._until and self._whole_steps + 1 < MIN_STEPS_IF_DROPPED
+
     def _vote(self, head: Head, vote: Callable[[], object]) -> None:
         """Call ``vote``, but first add a step to the job if this round would end it too early."""
         # A fault that has struck since the last vote may not have shown yet.
         needs_more = self._fault_is_due or self._absent(head) or self._cannot_save_last(head)
+        needs_more = needs_more or self._lacks_usual_steps(head)
         self._fault_is_due = self._fault_is_due and self._awaits_fault()
         limit = self._until + EXTRA_STEPS * len(self._rehearsal.faults)
         if not (needs_more and 0 < self._until <= head.end.step + 1 == head.until < limit):

@@ -37,6 +37,33 @@ class Stopped(msgspec.Struct, tag=True):
     """Says that a signal from the user or a scheduler has told the job to end."""
 
 
+class GpuUse(msgspec.Struct):
+    """Says what one process has allocated on one of its host's GPUs.
+
+    kept_bytes:    the most that it has reserved there since its first step, or without a step in all
+    place, cause:  the line that has reserved the most, and why that may be the wrong GPU (``Machine.growth``)
+    began_s, ended_s:  the life of the process, on the wall clock
+    """
+
+    rank: str
+    local_rank: int
+    host: str
+    gpu: int
+    peak_bytes: int
+    reserved_bytes: int
+    kept_bytes: int
+    place: str
+    cause: str
+    began_s: float
+    ended_s: float
+
+
+class Neighbours(msgspec.Struct, tag=True):
+    """Has the GPUs of folded ranks that have run one step afterwards, to show which they use."""
+
+    gpus: list[GpuUse]
+
+
 class Usage(msgspec.Struct, tag=True):
     """Reports a rank's use of its mock GPUs. ``peak_bytes`` is the peak memory of the fullest GPU.
     ``computed`` counts the operators that ran on the CPU, and ``skipped`` those that produced only shapes."""
@@ -59,6 +86,10 @@ class Usage(msgspec.Struct, tag=True):
     shapes_differ: bool = False
     crashed: bool = False
     mock_error: str = ""  # the exception that ended the process, if the mock is to blame
+    gpus: list[GpuUse] = []
+    sharing: str = ""  # if this is the sum of the ranks that share a GPU: who they are, and the cause
+    disturbed_steps: int = 0  # left out of the predicted step
+    usual_bytes: int = 0  # the peak outside the steps that a fault has changed
 
 
 class RealPart(msgspec.Struct, tag=True):
@@ -111,7 +142,7 @@ class OpenedShards(msgspec.Struct, tag=True):
 
 Report: TypeAlias = (
     Finding | RankFailure | Stall | Stopped | Usage | Sizes | RealPart | Substitute | Unfold | Unexamined
-    | OpenedShards
+    | OpenedShards | Neighbours
 )  # fmt: skip
 
 

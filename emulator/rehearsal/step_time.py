@@ -66,8 +66,14 @@ def duration_text(step: Prediction) -> str:
     return interval if step.mostly_guessed else f"{step.seconds:.3g} s ({interval})"
 
 
-def headline(step: Prediction | None) -> str:
-    """Return the line that says how long a step takes, what limits it, and how much of it is guessed."""
+def headline(step: Prediction | None, is_disturbed: bool = False) -> str:
+    """Return the line that says how long a step takes, what limits it, and how much of it is guessed.
+    ``is_disturbed`` says that steps were left out, because a replica was missing from them."""
+    if step is None and is_disturbed:
+        return (
+            "step time: not predicted, because too few steps had all replicas: train three more steps, or "
+            "inject no faults"
+        )
     if step is None:
         return "step time: not predicted, because no torch.optim.Optimizer has stepped twice on a GPU"
     limit = "" if step.limit == "guessed" else f", limited by {FAMILY_NAMES.get(step.limit, step.limit)}"

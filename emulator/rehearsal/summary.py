@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 
@@ -18,6 +17,7 @@ from ftruntime.stores import at_rest
 from ..gpu.models import allowance_bytes, format_bytes, model_name
 from ..timing.costs import costs_of
 from ..timing.prediction import Prediction
+from ._shared_gpus import unexamined_use
 from .faults import has_struck, missed_occasions
 from .memory_fit import Fit, judge, mock_error, needed_bytes, usages_in
 from .progress import OUTPUT
@@ -65,8 +65,12 @@ def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: 
     """Judge whether the program fits into its GPUs. ``trained`` says that two steps have run, so that the
     peak of memory includes the optimizer's state."""
     found = judge(rehearsal, reports, failed, trained)
-    if found.fits is not False and any(_overfull_gpus(reports)):
-        return Fit(False, None, "DOES NOT FIT: several ranks share a GPU")
+    shared = _fullest_shared(rehearsal, reports)
+    if shared is not None and needed_bytes(rehearsal, shared) <= shared.capacity_bytes:  # else a problem
+        found = found._replace(caveats=(shared.sharing, *found.caveats))
+    elif found.fits and (use := unexamined_use(rehearsal, reports)):
+        doubt = f"{use.place} may put all ranks of a host on GPU 0: give --unfold 1 to find out"
+        found = found._replace(caveats=(*found.caveats, doubt))
     if found.fits is None and failed and Stopped() in reports and not mock_error(reports):
         why = "a signal such as SIGTERM stopped the dry run before its end"
         remedy = "run it again, with more time or fewer steps"
@@ -143,6 +147,9 @@ def memory_figures(reports: Sequence[Report]) -> Iterator[str]:
         peak = format_bytes(most.peak_bytes)
         capacity = format_bytes(most.capacity_bytes)
         yield f"peak allocated memory: {peak} of {capacity}, at rank {most.rank}"
+        usual_bytes = max(usage.usual_bytes for usage in usages)
+        if any(usage.disturbed_steps for usage in usages) and not (most.sharing or most.crashed):
+            yield f"peak allocated memory outside faults and recoveries: {format_bytes(usual_bytes)}"
         reserved = format_bytes(_most_reserved(usages))
         allowance = format_bytes(allowance_bytes(most.communicators))
         yield f"peak reserved memory: {reserved}; allow {allowance} more for the CUDA context and NCCL"
@@ -266,24 +273,14 @@ def as_json(
     return msgspec.json.format(msgspec.json.encode(content)) + b"\n"
 
 
-def _overfull_gpus(reports: Sequence[Report]) -> Iterator[str]:
-    """Yield a line for each GPU that several ranks share, if their peaks do not fit into it together."""
-    usages = usages_in(reports)
-    peaks = defaultdict[str, dict[str, int]](dict)
-    for usage in usages:
-        for gpu, size in usage.reserved_bytes.items():
-            peaks[gpu][usage.rank] = max(size, peaks[gpu].get(usage.rank, 0))
-    for gpu, by_rank in sorted(peaks.items()):
-        if len(by_rank) > 1 and (total := sum(by_rank.values())) > usages[0].capacity_bytes:
-            yield (
-                f"ranks {', '.join(sorted(by_rank))} share {gpu}, and their peaks add up to "
-                f"{format_bytes(total)}, which does not fit: select GPUs with torch.cuda.set_device"
-            )
+def _fullest_shared(rehearsal: Rehearsal, reports: Sequence[Report]) -> Usage | None:
+    shared = (usage for usage in usages_in(reports) if usage.sharing)
+    return max(shared, key=partial(needed_bytes, rehearsal), default=None)
 
 
 def _no_room_for_context(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
     """Yield a line if the tensors fit, but leave too little memory for the CUDA context and NCCL."""
-    limited = (usage for usage in usages_in(reports) if not (usage.unlimited or usage.refused_bytes))
+    limited = (u for u in usages_in(reports) if not (u.unlimited or u.refused_bytes or u.sharing))
     most = max(limited, key=partial(needed_bytes, rehearsal), default=None)
     if most and needed_bytes(rehearsal, most) > most.capacity_bytes:
         yield (
@@ -320,7 +317,9 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
     yield from (f"rank {findings[0].rank}: {text}" for text in texts[:MAX_FINDINGS])
     if more := len(findings) - len(texts[:MAX_FINDINGS]):
         yield f"and {more} more findings, {f'in {OUTPUT}' if rehearsal.replicas else 'printed above'}"
-    yield from _overfull_gpus(reports)
+    shared = _fullest_shared(rehearsal, reports)
+    if shared is not None and needed_bytes(rehearsal, shared) > shared.capacity_bytes:
+        yield f"the ranks that share a GPU do not fit into it: {shared.sharing}"
     yield from _no_room_for_context(rehearsal, reports)
     if failed:
         first = next((report for report in reports if isinstance(report, RankFailure)), None)

@@ -41,6 +41,7 @@ class WitnessedTrainee:
     """A ``Trainee`` that follows witnesses while ``trainee`` changes its state, and then calls ``changed``.
 
     place, groups:  the memory and the gradient buckets that the driver sees
+    on_update:      called after each update, with its plan
     """
 
     dtype = "float32"
@@ -52,6 +53,7 @@ class WitnessedTrainee:
         self.in_place = trainee.in_place
         self.place = trainee.place
         self.groups = trainee.groups
+        self.on_update: Callable[[Plan], object] = lambda plan: None
 
     @property
     def _narrow_buckets(self) -> frozenset[int]:
@@ -103,12 +105,14 @@ class WitnessedTrainee:
     def apply(self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float]) -> None:
         with self._changing():
             self._trainee.apply(self._for_update(sums), plan, scalars)
+        self.on_update(plan)
 
     def apply_in_turn(
         self, sums: Sequence[Any], plan: Plan, scalars: Sequence[float], free: Callable[[int], None]
     ) -> None:
         with self._changing():
             self._trainee.apply_in_turn(self._for_update(sums), plan, scalars, free)
+        self.on_update(plan)
 
     def installed(self) -> None:
         with self._changing():

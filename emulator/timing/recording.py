@@ -7,8 +7,9 @@ import lzma
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from operator import add, sub
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -19,6 +20,7 @@ from .work import Work
 
 FORMAT: Final = 2  # 2 adds ``Work.by_ftar``
 MAX_STEPS: Final = 6
+MIN_STEPS_IF_DROPPED: Final = 3  # between two, the only step might be one with a save or an evaluation
 MAX_ENTRIES: Final = 3_000_000
 MAX_DEVICES: Final = 128  # as in backend.cpp; the number of a stream is its id times this, plus its device
 
@@ -65,11 +67,21 @@ class _File(msgspec.Struct):
     recordings: list[Recording]
 
 
+class _Settled(NamedTuple):
+    """Holds the numbers of entries and of steps that stay, and the ``_totals`` at their end."""
+
+    entries: int
+    steps: int
+    totals: tuple[int, ...]
+
+
 class Recorder:
     """Records GPU operations until an optimizer has made ``MAX_STEPS`` steps, and then calls ``on_full``.
 
     on_step:   called after each step, with the number of steps that its optimizer has made
     captured:  while a CUDA graph is captured, the list that takes the entries in place of the recording
+    is_provisional: whether each step must be confirmed with ``settle``
+    dropped_steps:  how many steps ``settle`` has left out
     """
 
     def __init__(self) -> None:
@@ -88,6 +100,10 @@ class Recorder:
         self.backward_flops = 0
         self._backward_kernels = 0
         self._work_at_step: dict[int, int] = {}  # by optimizer
+        self.is_provisional = False
+        self.dropped_steps = 0
+        self._settled = _Settled(0, 0, (0, 0, 0))
+        self._dropped_totals: tuple[int, ...] = (0, 0, 0)
 
     def add(self, action: int, stream: int, number: int = 0) -> None:
         """Append an entry to the recording, or to the CUDA graph that is being captured."""
@@ -176,12 +192,37 @@ class Recorder:
         """Mark the end of a step. ``optimizer`` is the number that identifies the optimizer that made it."""
         self._steps_of[optimizer] += 1
         if self.active:
-            tokens = self._tokens[max(self._tokens, default=0)]  # smaller tables hold positions or types
-            self._steps.append(Step(optimizer, tokens, self.forward_flops, self.backward_flops))
+            self._steps.append(Step(optimizer, *self._totals()))
             self.add(STEP, stream, len(self._steps) - 1)
-            if self.active and self._steps_of[optimizer] == MAX_STEPS:
+            if self.active and not self.is_provisional and self._steps_of[optimizer] == MAX_STEPS:
                 self._finish()
         self.on_step(self._steps_of[optimizer])
+
+    def settle(self, keep: bool) -> None:
+        """Keep or drop all that was recorded since the last call. Call it after each update. The kept steps
+        then follow each other in the recording, as if there had been no others."""
+        if not self.active:
+            return
+        if not keep:
+            self.dropped_steps += 1
+            self._drop_unsettled()
+            return
+        self._settled = _Settled(len(self._entries), len(self._steps), self._totals())
+        if self._most_steps() >= MAX_STEPS:
+            self._finish()
+
+    def _totals(self) -> tuple[int, ...]:
+        """Return the tokens and the FLOPs of both passes so far, without those of dropped steps."""
+        tokens = self._tokens[max(self._tokens, default=0)]  # smaller tables hold positions or types
+        return tuple(map(sub, (tokens, self.forward_flops, self.backward_flops), self._dropped_totals))
+
+    def _most_steps(self) -> int:
+        return max(Counter(step.optimizer for step in self._steps).values(), default=0)
+
+    def _drop_unsettled(self) -> None:
+        entries, steps, totals = self._settled
+        del self._entries[entries:], self._steps[steps:]
+        self._dropped_totals = tuple(map(add, self._dropped_totals, map(sub, self._totals(), totals)))
 
     def _finish(self) -> None:
         self.active = False
@@ -189,6 +230,10 @@ class Recorder:
 
     def take(self, job: str, rank: int) -> Recording:
         """Stop recording, and return the recorded GPU operations. A second call returns none."""
+        if self.is_provisional:
+            self._drop_unsettled()
+        if self.dropped_steps and self._most_steps() < MIN_STEPS_IF_DROPPED:
+            self._entries, self._steps = [], []
         recording = Recording(job, rank, list(self._works), self._entries, self._steps)
         self.active = False
         self._entries = []

@@ -21,9 +21,10 @@ from emulator.gpu.models import model_name
 from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
 from emulator.rehearsal._load_bounds import measured_load
+from emulator.rehearsal._shared_gpus import shared_usages
 from emulator.rehearsal.faults import has_struck, missed_occasions, victims
 from emulator.rehearsal.full_scale import write_emulation
-from emulator.rehearsal.memory_fit import Fit, mock_error
+from emulator.rehearsal.memory_fit import Fit, mock_error, usages_in
 from emulator.rehearsal.planning import write_planning
 from emulator.rehearsal.progress import OUTPUT, PROGRESS
 from emulator.rehearsal.report import (
@@ -109,11 +110,14 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
     finally:  # after Ctrl-C too
         rehearsal = launch.rehearsal
         reports = take_reports(rehearsal.folder)
+        reports += list(shared_usages(rehearsal, reports))
         problems = list(summary.problems(rehearsal, reports, failed=status != OK))
         step = step_time.predict_step(rehearsal.folder, timing, keep)
-        fit = summary.fit(rehearsal, reports, failed=status != OK, trained=step is not None)
+        is_disturbed = step is None and any(usage.disturbed_steps for usage in usages_in(reports))
+        trained = step is not None or (is_disturbed and any(usage.steps > 1 for usage in usages_in(reports)))
+        fit = summary.fit(rehearsal, reports, failed=status != OK, trained=trained)
         is_cut_short = step is None and status != OK and (rehearsal.replicas or Stopped() in reports)
-        answer = [] if is_cut_short else [step_time.headline(step)]
+        answer = [] if is_cut_short else [step_time.headline(step, is_disturbed)]
         details = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
         if rehearsal.replicas and (step is None or step.mostly_guessed):
             answer, details = [], [*answer, *details]
@@ -292,7 +296,8 @@ def _conclude_program(
 ) -> None:
     """Print the verdict on a program without replicas. With ``keep``, write the ``REPORT`` too."""
     file = rehearsal.folder / REPORT
-    first = f"{result}: no mistake was found" if result.outcome == "PASSED" else str(result)
+    is_clean = result.outcome == "PASSED" and not any(usage.sharing for usage in usages_in(reports))
+    first = f"{result}: no mistake was found" if is_clean else str(result)
     last = summary.substitutes_line(rehearsal, reports, has_report=keep)
     if keep:
         every = (first, *lines, *summary.parts(rehearsal, reports))

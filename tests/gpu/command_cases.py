@@ -17,6 +17,7 @@ import pytest
 from conformance.checker import check
 from conformance.journals.run_log import whole_log
 from emulator.config.settings import RunSettings
+from emulator.gpu.models import CONTEXT_BYTES, GIB, format_bytes
 from emulator.timing._commit import commit_seconds
 from emulator.timing.recording import STEP, SYNC_STREAM, read_recordings
 from faultinject import load
@@ -196,6 +197,138 @@ def case_the_predicted_step_of_a_trainer_includes_its_commit():
     step = json.loads(Path("out/rehearsal.json").read_text())["step"]
     kernels_s = step["busy_seconds"]["products"] + step["busy_seconds"]["memory"]
     assert 1 <= (step["seconds"] - kernels_s) / commit_seconds(replicas=1, tensors=1) < 1.5, step
+
+
+def forecast(options, steps, *faults):
+    """Return the summary and the planning of three replicas with a constant batch, and their usual memory."""
+    program = f"{HERE / 'forecast_program.py'} {steps}"
+    options = f"--replicas 3 --ranks 16 --faults faults.json --folder job {options} -- {program}"
+    rehearse(options, 0, faults=faults)
+    summary, planning = (
+        json.loads(Path(f"job/{name}.json").read_text()) for name in ("rehearsal", "planning")
+    )
+    usual = re.search("outside faults and recoveries: (.*)", Path("job/report.txt").read_text())
+    return summary, planning, usual[1] if usual else format_bytes(summary["memory"]["allocated_bytes"])
+
+
+def case_the_figures_agree_with_and_without_faults_across_seeds_and_with_fold():
+    crash = {"kind": "crash", "rank": [1, 0], "step": 1, "point": "compute.launch"}
+    in_mid_step = {**crash, "step": 0, "point": "compute.bucket"}
+    healthy, planned, usual = forecast("--fold", 6)
+    runs = [("--fold", 2, crash), ("--seed 1", 10, crash), ("--seed 2", 2, in_mid_step)]
+    for options, steps, fault in runs:
+        summary, planning, outside_faults = forecast(options, steps, fault)
+        assert "replica 1 has caught up" in Path("output").read_text()
+        for key in ("seconds", "high_seconds", "mfu", "tokens_per_second_per_gpu", "forward_flops"):
+            assert summary["step"][key] == pytest.approx(healthy["step"][key], rel=0.01), (options, key)
+        assert outside_faults == usual and summary["caveats"] == healthy["caveats"]
+        for key in planned.keys() - {"timeout_factor", "problem"}:
+            assert planning[key] == pytest.approx(planned[key], rel=0.01), (options, key)
+        # A survivor holds gradients during its second microbatch, and that must fit too.
+        taken = healthy["memory"]["spare_bytes"] - summary["memory"]["spare_bytes"]
+        assert taken == pytest.approx(planned["gradient_bytes"], rel=0.1), options
+
+
+def case_no_step_is_predicted_if_too_few_had_all_replicas():
+    # The replica is back for the last step, so the run adds none.
+    fault = {"kind": "crash", "rank": [1, 0], "step": 1, "point": "compute.launch"}
+    forecast("--fold", 8, fault)
+    steps = 1 + int(re.search(r"step (\d+)  recovery", Path("output").read_text())[1])
+    summary, planning, _ = forecast("--fold", steps, fault)
+    if "the last step" not in [each["part"] for each in summary["substituted"]]:  # a slow recovery adds steps
+        assert summary["step"] is None and planning["step_seconds"] is None
+        assert "too few steps had all replicas" in Path("job/report.txt").read_text()
+    assert summary["caveats"] == ["this covers the program to its end"]
+
+
+def case_a_start_names_its_phases_and_a_restart_builds_one_extra_loader():
+    fault = {"kind": "crash", "rank": [1, 0], "step": 1, "point": "compute.launch"}
+    options = (
+        f"--replicas 3 --ranks 8 --fold --faults faults.json --folder job -- {HERE}/slow_start_program.py"
+    )
+    rehearse(options, 0, "24 of 24 shards was read", faults=[fault])
+    restart = [line[4:] for line in Path("seen").read_text().splitlines() if line.startswith("1.1 ")]
+    assert list(dict.fromkeys(restart)) == ["SCRIPT", "IMPORTS", "reaped", "loader", "DATA", "WARM_UP"]
+    assert restart.count("loader") == 3, "shard 0, its own shard, and that once more for the check"
+    rehearse(f"{options} reshuffled", 1, "different content as the first batch of shard 8", faults=[fault])
+
+
+SHARING = """import functools, os, torch
+local = int(os.environ["LOCAL_RANK"])
+gib = functools.partial(torch.empty, 1 << 30, dtype=torch.uint8, device="cuda")
+{}
+torch.cuda.set_device(local)
+{}
+layer = torch.nn.Linear(8, 8, device="cuda")
+optimizer = torch.optim.SGD(layer.parameters())
+for _ in range(2):
+    layer(torch.ones(8, device="cuda")).sum().backward()
+    {}
+    optimizer.step()
+"""
+
+
+def sharing(options, before="", after="", in_step="", status=0):
+    """Return the summary for four L4s of a program with these lines around ``set_device``, and in a step."""
+    Path(root, "sharing.py").write_text(SHARING.format(before, after, in_step))
+    rehearse(f"--mock-gpu l4:4 --json out.json {options} -- {root}/sharing.py", status)
+    return json.loads(Path("out.json").read_text())
+
+
+def case_the_memory_is_that_of_the_fullest_gpu_also_with_fold():
+    for options in ("", "--fold", "--fold --unfold 2", "--fold --ranks 64"):
+        summary = sharing(options, before="kept = gib(3).to(local)")
+        assert summary["memory"]["allocated_bytes"] == pytest.approx(12 * GIB + 3 * CONTEXT_BYTES, rel=0.01)
+        assert re.search(r"4 ranks .* share GPU 0 .*sharing.py:4 .*set_device", summary["answer"]), options
+        assert "no mistake" not in Path("output").read_text()
+    summary = sharing("--fold", before="kept = gib(7).to(local)", status=1)
+    assert summary["fits"] is False and "sharing.py:4" in summary["problems"][0]
+
+
+def case_a_load_without_map_location_is_named():
+    save = "torch.save(torch.ones(8, device='cuda:0'), f'{os.path.dirname(__file__)}/saved.pt')"
+    sharing("--fold", after=save)
+    load = f"torch.load('{root}/saved.pt'{{}})"
+    for options in ("", "--fold"):
+        assert re.search(
+            "GPU 0 .*sharing.py:6 .*map_location", sharing(options, after=load.format(""))["answer"]
+        )
+    honest = sharing("--fold", after=load.format(", map_location=f'cuda:{local}'"))
+    assert "share" not in honest["answer"] and "rank 1" not in Path("output").read_text()
+
+
+def case_ranks_that_keep_to_their_own_gpus_share_none():
+    for options in ("", "--fold"):
+        summary = sharing(options, before="kept = gib(15, device=local)")
+        assert summary["memory"]["allocated_bytes"] >> 30 == 15 and len(summary["caveats"]) == 1
+        assert "no mistake" in Path("output").read_text()
+    assert "share" not in sharing("--fold --ranks 2", after="gib(15, device=2 * local + 1)")["answer"]
+
+
+def case_a_folded_ranks_gpu_counts_what_another_rank_puts_there():
+    summary = sharing("--fold", after="kept = gib(12), local or gib(12, device=1)", status=1)
+    assert re.search(r"2 ranks \(0, 1\) share GPU 1 .*sharing.py:6", summary["problems"][0])
+
+
+def case_memory_that_guests_release_before_the_training_is_not_added_to_its_peak():
+    summary = sharing("", before="gib(3)", after="torch.cuda.empty_cache()", in_step="gib(15)")
+    assert summary["memory"]["allocated_bytes"] == pytest.approx(15 * GIB + 3 * CONTEXT_BYTES, rel=0.01)
+
+
+def case_spawned_ranks_share_a_gpu_and_programs_that_follow_each_other_do_not():
+    Path(root, "spawns.py").write_text(
+        "import torch, torch.distributed as dist\n"
+        "def main(rank):\n"
+        "    dist.init_process_group('gloo', 'file://' + __file__ + '.store', rank=rank, world_size=2)\n"
+        "    torch.empty(12 << 30, dtype=torch.uint8, device='cuda')\n"
+        "    dist.barrier()\n"
+        "if __name__ == '__main__':\n"
+        "    torch.multiprocessing.spawn(main, nprocs=2)\n"
+    )
+    rehearse(f"--mock-gpu l4:2 --ranks 1 -- {root}/spawns.py", 1, "share GPU 0 .*spawns.py:4")
+    program = f"{sys.executable} -c \"import torch; torch.empty(3 << 30, device='cuda')\""
+    Path(root, "turns.sh").write_text(f"RANK=0 {program}\nsleep 1\nRANK=1 {program}")
+    rehearse(f"--mock-gpu l4:2 -- {root}/turns.sh", 0, "no mistake")
 
 
 def case_a_model_that_has_only_a_config_is_fine_tuned_and_the_answer_comes_first():

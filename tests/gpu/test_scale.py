@@ -6,6 +6,7 @@ import json
 import shlex
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -17,6 +18,7 @@ from conformance.scale import ScaleConformance
 from conformance.scale.dry_run import DryRun, Outcome
 from emulator.gpu._build import build_backend
 from emulator.rehearsal._first_use import compiling_ahead
+from emulator.rehearsal._start_phase import FILES, Phase
 from emulator.rehearsal._story import Injected
 from emulator.rehearsal.faults import (
     GPU_KINDS,
@@ -169,6 +171,66 @@ def test_every_shard_is_opened_by_one_of_the_ranks_with_the_script(make, refusal
     found = []
     assert line in next(shard_lines([survey(feed, index, 4, found.append) for index in range(4)]))
     assert refusal in "".join(found) and len(found) == bool(refusal)
+
+
+def slow_feed(monkeypatch, built, build_s=1.0):
+    """Return a feed of 320 shards, each of whose loaders takes ``build_s`` on a clock of its own."""
+    from emulator.rehearsal import _extra_loaders
+    from ftruntime.train.feeds.iterated import IteratedFeed
+    from ftruntime.train.feeds.shards import Sharded
+
+    feed = IteratedFeed(Sharded(lambda shard, shards: built.append(shard) or [[shard], [-shard]], 1))
+    feed.configure(JobConfig(replicas=320, ranks_per_replica=1, samples_per_step=1), 1)
+    built.clear()
+    monkeypatch.setattr(_extra_loaders, "time", SimpleNamespace(monotonic=lambda: build_s * len(built)))
+    return feed, _extra_loaders.ExtraLoaders(feed)
+
+
+def test_all_extra_loaders_of_a_rank_share_one_limit_of_time(monkeypatch):
+    from emulator.rehearsal._shard_survey import common_firsts, survey
+    from emulator.rehearsal.fed_samples import StreamCheck
+    from ftruntime.driver.worker import Fed
+    from ftruntime.train.feeds import Batch
+
+    built, found, left_out = [], [], []
+    feed, loaders = slow_feed(monkeypatch, built)
+    firsts, is_whole = common_firsts(feed, loaders, 5)
+    assert (sorted(firsts), is_whole) == ([13, 14, 15], False)
+    assert 319 in survey(feed, 3, 4, found.append, loaders).firsts and len(built) == 11
+    check = StreamCheck(feed, 1, found.append, loaders, lambda: left_out.append(True))
+    asked = Fed(0, [(shard, 0, 1) for shard in range(40)], is_stream=True)
+    assert check(asked, [Batch([shard], 1) for shard in range(40)]) == asked
+    assert (len(built), len(left_out), found) == (31, 20, [])
+    check(Fed(0, [(19, 1, 1)], is_stream=True), [Batch([7], 1)])
+    assert "batch 1 of shard 19" in found[0], "an open reader goes on comparing"
+
+
+def test_a_loader_that_is_slower_than_the_limit_is_still_tried_at_the_last_shard(monkeypatch):
+    from emulator.rehearsal._shard_survey import common_firsts, survey
+    from emulator.rehearsal.fed_samples import StreamCheck
+
+    built = []
+    feed, loaders = slow_feed(monkeypatch, built, build_s=100)
+    StreamCheck(feed, 1, print, loaders).first_hash(0)
+    common_firsts(feed, loaders, 5)
+    survey(feed, 3, 4, print, loaders)
+    assert built == [0, 319]
+
+
+def test_the_progress_names_the_phase_that_holds_a_start_up(tmp_path):
+    (tmp_path / "lives").mkdir()
+    watch = ProgressWatch(Rehearsal(("a.py",), "h100", None, 1, None, 2, 1, (0,), (), tmp_path), False)
+    files = [tmp_path / f"{FILES}{replica}-0" for replica in range(2)]
+    files[0].write_text(Phase.TRAINER.name)
+    assert watch._state() == "2 ranks are starting: imports"
+    files[1].write_text(Phase.DATA.name)
+    assert watch._state() == "2 ranks are starting: the data loaders"
+    write_progress(tmp_path, Progress(3, 8, {1: 1}))
+    files[0].write_text(Phase.WARM_UP.name)
+    watch.look()
+    assert watch._state() == "3/8 steps done, 1/2 replicas up (starting: the warm-up pass)"
+    files[0].write_text(Phase.STARTED.name)
+    assert watch._state() == "3/8 steps done, 1/2 replicas up"
 
 
 @pytest.mark.parametrize(("ranks", "processes"), [(16, 32), (17, 4), (24, 4), (128, 4), (256, 4)])

@@ -152,6 +152,28 @@ def test_the_typical_step_is_no_evaluation_and_spans_all_optimizers():
     assert len(recording.steps) < 2 * r.MAX_STEPS and step_seconds([recording], PLAIN) == 2
 
 
+@pytest.mark.parametrize("pattern", ["......", "xx...", ".xxxxxxxx..", ".x.x.x.x.x.x.x.", ".xx.", "x..xx"])
+def test_steps_that_a_fault_has_changed_leave_no_trace_in_the_recording(pattern):
+    def of(steps):
+        recorder = r.Recorder()
+        recorder.is_provisional = True
+        for step in (*steps, "unfinished"):
+            for _ in range(1 if step == "." else 2):
+                recorder.add_work(r.LAUNCH, 0, kernel(1))
+                recorder.count_flops(5, backward=False)
+                recorder.count_tokens(7, vocabulary=9)
+            for optimizer in (0, 1):
+                recorder.optimizer_stepped(0, optimizer)
+            if step != "unfinished":
+                recorder.settle(step == ".")
+        return recorder.take("", 0)
+
+    usual = min(pattern.count("."), r.MAX_STEPS)
+    recording = of(pattern)
+    assert len(recording.steps) == (2 * usual if usual >= 3 else 0)
+    assert usual < 3 or recording == of("." * usual)
+
+
 def test_only_one_job_and_its_distinct_ranks_are_replayed():
     step = launching(kernel(1))
     ranks = [recorded(step, 0), recorded(step, 1), recorded(launching(kernel(2)), 2)]

@@ -1,0 +1,117 @@
+"""Adds up the memory of the ranks that allocate on one GPU, since each process has mock GPUs of its own."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from ftruntime.protocol.description import some
+
+from ..gpu.models import CONTEXT_BYTES, format_bytes, parse_gpus
+from .report import GpuUse, Neighbours, Report, Usage
+from .settings import Rehearsal
+
+CAUSES: Final = {
+    "load": "calls torch.load without map_location: give it map_location='cpu'",
+    "unselected": "comes before the rank has selected its GPU: call torch.cuda.set_device first",
+    "": "allocates there: if that is not meant, use the GPU of LOCAL_RANK",
+}
+
+
+def unexamined_use(rehearsal: Rehearsal, reports: Sequence[Report]) -> GpuUse | None:
+    """Return an allocation that may put all ranks of a host on GPU 0, if no rank has run that could show it.
+    For the first rank of a host, that GPU is the right one."""
+    uses = [use for report in reports if isinstance(report, Usage | Neighbours) for use in report.gpus]
+    if not rehearsal.folded or _ranks_on_host(rehearsal) == 1 or any(use.local_rank for use in uses):
+        return None
+    return next((use for use in uses if use.gpu == 0 and use.cause), None)
+
+
+def shared_usages(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[Usage]:
+    """Yield a ``Usage`` for each GPU that several ranks share, with the memory of them all."""
+    neighbours = [use for report in reports if isinstance(report, Neighbours) for use in report.gpus]
+    for unlimited in (False, True):  # these are two runs
+        usages = [each for each in reports if isinstance(each, Usage) and each.unlimited == unlimited]
+        uses = [use for usage in usages for use in usage.gpus]
+        by_gpu = defaultdict[tuple[str, int], dict[str, GpuUse]](dict)
+        every = (*uses, *_of_folded_ranks(rehearsal, uses, neighbours))
+        for use in sorted(every, key=lambda use: use.peak_bytes):  # a restarted rank counts once
+            by_gpu[use.host, use.gpu][use.rank] = use
+        for _, by_rank in sorted(by_gpu.items()):
+            owner = max(by_rank.values(), key=lambda use: (use.peak_bytes, use.local_rank == use.gpu))
+            guests = [use for use in by_rank.values() if use is not owner and _meet(rehearsal, use, owner)]
+            if guests:
+                yield _together(rehearsal, usages, owner, guests)
+
+
+def _ranks_on_host(rehearsal: Rehearsal) -> int:
+    return min(parse_gpus(rehearsal.gpus)[1], rehearsal.ranks)
+
+
+def _meet(rehearsal: Rehearsal, one: GpuUse, other: GpuUse) -> bool:
+    """A command that starts its own processes may start them one after the other."""
+    return rehearsal.ranks > 1 or (one.began_s < other.ended_s and other.began_s < one.ended_s)
+
+
+def _of_folded_ranks(
+    rehearsal: Rehearsal, uses: Sequence[GpuUse], neighbours: Sequence[GpuUse]
+) -> Iterator[GpuUse]:
+    """Yield what the ranks without the script would allocate, on the hosts of those that ran it. Each uses
+    its own GPU as those use theirs, and GPU 0 as any rank does that has another."""
+    on_host = _ranks_on_host(rehearsal)
+    strays = [use for use in (*uses, *neighbours) if use.gpu == 0 and use.local_rank]
+    stray = max(strays, key=lambda use: use.peak_bytes, default=None)
+    has_one_each = on_host == parse_gpus(rehearsal.gpus)[1]
+    for use in uses if rehearsal.folded else ():
+        replica, slash, position = use.rank.rpartition("/")
+        first = int(position) - use.local_rank
+        for local in range(min(on_host, rehearsal.ranks - first)):
+            if first + local in rehearsal.real_ranks:
+                continue
+            rank = f"{replica}{slash}{first + local}"
+            if local and stray is not None:
+                yield replace(stray, rank=rank, local_rank=local, host=use.host)
+            if has_one_each and use.gpu == use.local_rank:
+                yield replace(use, rank=rank, local_rank=local, gpu=local)
+
+
+def _together(rehearsal: Rehearsal, usages: Sequence[Usage], owner: GpuUse, guests: list[GpuUse]) -> Usage:
+    """A guest's cache counts too, since no other process can empty it. If the guests empty it before they
+    train, the GPU is fullest either while all load, or when its owner trains."""
+    loading = min(owner.peak_bytes, max(use.peak_bytes for use in guests))
+    moments = (
+        (owner.peak_bytes, sum(use.kept_bytes for use in guests)),
+        (loading, sum(use.reserved_bytes for use in guests)),
+    )
+    own_bytes, other_bytes = max(moments, key=sum)
+    context_bytes = 0 if rehearsal.memory_bytes else CONTEXT_BYTES * len(guests)  # as --memory-gib says
+    usage = max(usages, key=lambda each: (owner in each.gpus, each.peak_bytes))
+    purposes = {
+        **(usage.peak_by_purpose if own_bytes == usage.peak_bytes else {"the rank's tensors": own_bytes}),
+        "other ranks' tensors": other_bytes,
+        "other ranks' CUDA contexts": context_bytes,
+    }
+    total = own_bytes + other_bytes + context_bytes
+    every = sorted([owner, *guests], key=lambda use: int(use.rank.rpartition("/")[2]))
+    culprit = max(every, key=lambda use: (use.local_rank != use.gpu, use is not owner, use.peak_bytes))
+    name = f"GPU {owner.gpu} of host {owner.host}"
+    inferred = ", if those without the script do as the others" if rehearsal.folded else ""
+    sharing = (
+        f"{len(every)} ranks ({some([use.rank for use in every])}) share {name}{inferred}, and put "
+        f"{format_bytes(total)} on it; {culprit.place} {CAUSES[culprit.cause]}"
+    )
+    return replace(
+        usage,
+        rank=owner.rank,
+        peak_bytes=total,
+        reserved_bytes={name: max(total, owner.reserved_bytes + moments[0][1] + context_bytes)},
+        peak_by_purpose=dict(sorted((item for item in purposes.items() if item[1]), key=lambda i: -i[1])),
+        computed=0,
+        skipped=0,
+        refused_bytes=0,
+        gpus=[],
+        sharing=sharing,
+    )
