@@ -171,7 +171,7 @@ def _patch_initialization(machine: Machine) -> None:
 
 def _watch_loads(machine: Machine) -> None:
     """Note the allocations of ``torch.load`` without ``map_location``, which go to the GPU that saved."""
-    restorer = torch.serialization._get_restore_location
+    restorer: Any = torch.serialization._get_restore_location
 
     def restore(storage: Any, location: str) -> Any:
         before, machine.default_cause = machine.default_cause, "load"

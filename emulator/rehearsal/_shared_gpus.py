@@ -98,10 +98,10 @@ def _together(rehearsal: Rehearsal, usages: Sequence[Usage], owner: GpuUse, gues
     every = sorted([owner, *guests], key=lambda use: int(use.rank.rpartition("/")[2]))
     culprit = max(every, key=lambda use: (use.local_rank != use.gpu, use is not owner, use.peak_bytes))
     name = f"GPU {owner.gpu} of host {owner.host}"
-    inferred = ", if those without the script do as the others" if rehearsal.folded else ""
+    inferred = " if those without the script do as the others" if rehearsal.folded else ""
     sharing = (
-        f"{len(every)} ranks ({some([use.rank for use in every])}) share {name}{inferred}, and put "
-        f"{format_bytes(total)} on it; {culprit.place} {CAUSES[culprit.cause]}"
+        f"{len(every)} ranks ({some([use.rank for use in every])}) share {name}, and their peaks add up to "
+        f"{format_bytes(own_bytes + other_bytes)}{inferred}; {culprit.place} {CAUSES[culprit.cause]}"
     )
     return replace(
         usage,
