@@ -178,6 +178,18 @@ def test_a_library_that_a_fork_must_not_inherit_is_imported_by_the_rank(host, ca
     assert seen["imported_by"] == process.pid and said in capsys.readouterr().err
 
 
+def test_the_idle_thread_of_ucx_does_not_end_the_preloading(host):
+    named = """0
+import ctypes
+libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)
+assert libc.pthread_setname_np(thread, b"fuse") == 0
+"""
+    host.library.write_text(LIBRARY.format(named))
+    process, seen = host.run()
+    assert isinstance(process, Forked) and seen["imported_by"] != process.pid
+
+
 def test_imports_may_take_longer_than_a_short_limit_for_hangs(host, monkeypatch):
     monkeypatch.setenv("FTHSDP_HANG_SECONDS", "0.1")
     host.library.write_text(LIBRARY.format("__import__('time').sleep(0.5)"))

@@ -40,7 +40,10 @@ RANK_VARIABLES: Final = frozenset(
 )
 NVML_CHECK: Final = "PYTORCH_NVML_BASED_CUDA_CHECK"  # makes torch.cuda.is_available() leave the driver alone
 CUDA_ERROR_NOT_INITIALIZED: Final = 3
-HARMLESS_THREADS: Final = ("jemalloc_bg_thd",)  # Arrow's allocator has one, and does without it in a fork
+HARMLESS_THREADS: Final = (  # their libraries do without them in a fork
+    "jemalloc_bg_thd",  # of Arrow's allocator
+    "fuse",  # of the UCX that torch links in NVIDIA's containers; it only waits for a monitoring daemon
+)
 THREAD_EXIT_S: Final = 0.05  # for which /proc may still list a thread that has been joined
 
 
