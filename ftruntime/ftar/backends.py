@@ -20,6 +20,7 @@ from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Address, MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
+from ftruntime.wire.nccl_settings import disables_rdma, nccl_settings
 
 from .device.cuda_driver import Flush, gpu_uuid, remote_write_flush, require_supported
 from .device.flags import BLOCKS
@@ -93,6 +94,7 @@ def offer(options: AllReduceOptions, fallbacks: Sequence[str], address: Address)
         last_error=_ucx_errors() if first == "ftar" and not objection else str,
         position=address[1],
         host=host_name(),
+        has_rdma=not objection or _has_rdma_nic(),
     )
 
 
@@ -102,6 +104,11 @@ def _objection_to_ftar(host: str, device: str) -> str:
     gpu = platform.gpu(device)
     ucx.configure(host, gpu)
     return "" if gpu is None else ucx.why_no_gpu_direct(ucx.transports(gpu.library), gpu.library)
+
+
+def _has_rdma_nic() -> bool:
+    """Return whether this host has an RDMA NIC, usable or not, that the settings for NCCL do not turn off."""
+    return any(ucx.RDMA_DEVICES.glob("*")) and not disables_rdma(nccl_settings())
 
 
 def _ucx_errors() -> Callable[[], str]:

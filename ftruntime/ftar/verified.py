@@ -35,13 +35,15 @@ TRIAL_TIMEOUTS: Final = 3  # a trial may take so many times ``timeouts.chunk``, 
 RETRY_NOTICE_ROUNDS: Final = 2  # so that all have the card before they begin the round of a retry
 CARD_POLL_S: Final = 0.25
 FAREWELL_S: Final = 1.0  # for the others to reach the same verdict, before this rank's exit ends the round
+NCCL_IS_SLOWER: Final = "With RDMA, ftar would be faster; to accept nccl, set FTHSDP_SUMS=nccl"
 
 
 class Offer(NamedTuple):
     """The paths of the rank that messages call ``rank``: a factory for each, the best first.
 
     ``gpu``, ``objections`` and ``host`` are those of ``Findings``. ``last_error`` returns, once, what the
-    transport has logged about a failure.
+    transport has logged about a failure. ``has_rdma`` says that the host has an RDMA NIC, which the user has
+    not turned off.
     """
 
     factories: Mapping[str, Callable[[MemberId], AllReduce]]
@@ -52,6 +54,7 @@ class Offer(NamedTuple):
     last_error: Callable[[], str]
     position: Position = 0
     host: str = ""
+    has_rdma: bool = False
 
 
 class _Card(msgspec.Struct, frozen=True):
@@ -418,8 +421,11 @@ class Verified:
             best = "its settings say so" if is_asked_for else "that is the default with GPUDirect RDMA"
             if self._own.chosen == "host":
                 best = "it has passed its trial now"
-            tell = say if decision.fell_back else inform
-            tell(f"{rank}: the job sums {how}, because {'; '.join(decision.passed_over) or best}")
+            text = f"{rank}: the job sums {how}, because {'; '.join(decision.passed_over) or best}"
+            wastes_nic = self._offer.has_rdma and bool(decision.passed_over)
+            if wastes_nic and decision.path == "nccl":
+                text += f". {NCCL_IS_SLOWER}"
+            (say if decision.fell_back or wastes_nic else inform)(text)
 
 
 def _known_values(options: AllReduceOptions, index: int, count: int, turn: int) -> list[torch.Tensor]:

@@ -441,6 +441,40 @@ def test_a_host_that_cannot_run_ftar_objects_or_else_refuses_to_start(monkeypatc
 
 
 @pytest.mark.parametrize(
+    ("has_nic", "variables", "sums", "warns"),
+    [
+        (True, {}, "ftar", True),
+        (False, {}, "ftar", False),
+        (True, {"NCCL_IB_DISABLE": "1"}, "ftar", False),
+        (True, {}, "nccl", False),
+    ],
+)
+def test_nccl_is_a_warning_if_the_host_has_a_nic_and_the_user_has_not_chosen(
+    monkeypatch, tmp_path, has_nic, variables, sums, warns
+):
+    if has_nic:
+        (tmp_path / "mlx5_0").mkdir()
+    monkeypatch.setattr(os, "environ", os.environ | variables)
+    monkeypatch.setattr(backends.ucx, "RDMA_DEVICES", tmp_path)
+    monkeypatch.setattr(backends, "missing_modules", lambda name: ["nixl"] * (name == "ftar"))
+    monkeypatch.setattr(verified, "say", warned := Mock())
+    monkeypatch.setattr(verified, "inform", informed := Mock())
+    options, cards = AllReduceOptions("float32", "127.0.0.1", "cpu", JobConfig(2, ftar=Ftar(sums=sums))), {}
+
+    def join(me, dtype):
+        offer = backends.offer(options, PATHS[1:] if sums == "ftar" else (), (me.replica, 0))
+        return Verified(me, offer, cards.get, partial(cards.__setitem__, me))
+
+    with closing(Ring(join, 2, "float32")) as ring:
+        ring.check([0, 1], (8,))
+    assert (warned.call_count, informed.call_count) == (warns, not warns)
+    (line,) = (warned if warns else informed).call_args.args
+    assert (
+        "by nccl" in line and ("FTHSDP_SUMS=nccl" in line) == warns and ("nixl" in line) == (sums == "ftar")
+    )
+
+
+@pytest.mark.parametrize(
     ("sums", "settings", "layouts", "expected"),
     [
         ("", {"ftar": {"slots": 4}}, None, ("nccl", "host")),
