@@ -70,7 +70,7 @@ int cuPointerGetAttribute(void* out, int attribute, char* address) {
   enum { HANDLE_TYPES = 14, MEMORY_POOL = 17 };
   Allocation* found = allocation_at(address);
   switch (attribute) {
-    case CONTEXT: *(void**)out = found ? &has_context[own_device()] : NULL; break;
+    case CONTEXT: *(void**)out = found && !found->is_pool ? &has_context[own_device()] : NULL; break;
     case MEMORY_TYPE: *(int*)out = found ? 2 : 0; break;
     case POINTER: *(void**)out = address; break;
     case BUFFER_ID: *(void**)out = found; break;
@@ -109,14 +109,13 @@ int cuFlushGPUDirectRDMAWrites(int target, int scope) {
 }
 
 int cuMemAlloc_v2(void** out, size_t bytes) { return cudaMalloc(out, bytes); }
+int cuMemFree_v2(char* address) { return cudaFree(address); }
 STORES(cuMemcpyAsync, (void* target, void* source, size_t bytes), memmove(target, source, bytes))
 STORES(cuMemcpyDtoDAsync_v2, (void* target, void* source, size_t bytes), memmove(target, source, bytes))
-SUCCEEDS(cuMemFree_v2) SUCCEEDS(cuMemHostRegister_v2) SUCCEEDS(cuMemHostUnregister) SUCCEEDS(cuPointerSetAttribute)
+SUCCEEDS(cuMemHostRegister_v2) SUCCEEDS(cuMemHostUnregister) SUCCEEDS(cuPointerSetAttribute)
 
 // UCX links to these, and does without them.
 UNSUPPORTED(cuIpcOpenMemHandle_v2) UNSUPPORTED(cuIpcCloseMemHandle) UNSUPPORTED(cuMemAllocManaged)
-UNSUPPORTED(cuMemCreate) UNSUPPORTED(cuMemRelease) UNSUPPORTED(cuMemMap) UNSUPPORTED(cuMemUnmap)
-UNSUPPORTED(cuMemSetAccess) UNSUPPORTED(cuMemAddressReserve) UNSUPPORTED(cuMemAddressFree)
 UNSUPPORTED(cuMemExportToShareableHandle) UNSUPPORTED(cuMemImportFromShareableHandle)
 UNSUPPORTED(cuMemGetAllocationGranularity) UNSUPPORTED(cuMemGetAllocationPropertiesFromHandle)
 UNSUPPORTED(cuMemRetainAllocationHandle) UNSUPPORTED(cuMemRangeGetAttribute)

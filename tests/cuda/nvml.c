@@ -9,6 +9,12 @@ typedef struct {
 } EventSet;
 
 SUCCEEDS(nvmlInit) SUCCEEDS(nvmlInitWithFlags) SUCCEEDS(nvmlShutdown)
+
+// torch's allocator needs these to exist, if it has expandable segments.
+SUCCEEDS(nvmlInit_v2) SUCCEEDS(nvmlDeviceGetHandleByPciBusId_v2) UNSUPPORTED(nvmlDeviceGetGpuFabricInfoV)
+UNSUPPORTED(nvmlDeviceGetNvLinkRemoteDeviceType) UNSUPPORTED(nvmlDeviceGetNvLinkRemotePciInfo_v2)
+UNSUPPORTED(nvmlDeviceGetComputeRunningProcesses) UNSUPPORTED(nvmlSystemGetCudaDriverVersion_v2)
+
 RETURNS(nvmlDeviceGetCount_v2, GPUS)
 const char* nvmlErrorString() { return "stand-in"; }
 

@@ -12,7 +12,7 @@ import torch
 
 from fthsdp.doctor import waiting_kernel
 from ftruntime import failure_record, gpu_health
-from ftruntime.ftar.device import cuda_driver, kernel_launcher, stream
+from ftruntime.ftar.device import cuda_driver, kernel_launcher, stream, sum_buffers
 
 driver = ctypes.CDLL("libcuda.so.1")
 
@@ -30,6 +30,20 @@ def doctor_with_torchs_query():
 def doctor_with_a_kernel_that_stays():
     kernel_launcher.IDLE_POLLS = 0
     return doctor()
+
+
+def slots_on_a_full_gpu():
+    """Return the MiB that are free with slots in place of torch's cache and after them, and an error."""
+    os.environ["STAND_IN_GPU_MIB"] = "256"
+    device = torch.device("cuda", 0)
+    torch.empty(200 << 20, dtype=torch.uint8, device=device)
+    slots = sum_buffers.allocate(100 << 20, device).view(8, -1)
+    free_mib = [torch.cuda.mem_get_info()[0] >> 20]
+    try:
+        sum_buffers.allocate(200 << 20, device)
+    except torch.OutOfMemoryError as error:
+        del slots
+        return [*free_mib, torch.cuda.mem_get_info()[0] >> 20], str(error)
 
 
 def blocked_query():

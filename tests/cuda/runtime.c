@@ -92,19 +92,41 @@ int reserve_gpu_bytes(long bytes) {
   return 0;
 }
 
+static int await_kernels(int blocks_all) {
+  __sync_fetch_and_add(&blockers, blocks_all);
+  cudaDeviceSynchronize();
+  __sync_fetch_and_sub(&blockers, blocks_all);
+  return lasting_error;
+}
+
+int cudaFreeHost(void* address) {
+  double began_s = seconds();
+  if (address && !getenv("STAND_IN_FREE_RETURNS")) await_kernels(!!getenv("STAND_IN_FREE_BLOCKS_ALL"));
+  if (seconds() - began_s > 1) REPORT("freeing waited %.1f s for a kernel", seconds() - began_s);
+  return SUCCESS;
+}
+
 int cudaFree(char* address) {
+  cudaFreeHost(address);
   Allocation* freed = allocation_at(address);
   if (freed) reserve_gpu_bytes(-freed->bytes);
   return SUCCESS;
 }
 
-int cudaMalloc(void** out, size_t bytes) {
-  enum { OUT_OF_MEMORY = 2 };
-  if (!reserve_gpu_bytes(bytes)) return OUT_OF_MEMORY;
+char* device_addresses(size_t bytes) {
   static uintptr_t next = FIRST_ADDRESS;
-  *out = (void*)__sync_fetch_and_add(&next, (bytes / PAGE_BYTES + 1) * PAGE_BYTES);
-  allocations[__sync_fetch_and_add(&allocation_count, 1)] = (Allocation){*out, bytes};
-  return mmap(*out, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED, -1, 0) == MAP_FAILED;
+  return (char*)__sync_fetch_and_add(&next, (bytes / PAGE_BYTES + 1) * PAGE_BYTES);
+}
+
+int add_allocation(Allocation added) {
+  allocations[__sync_fetch_and_add(&allocation_count, 1)] = added;
+  int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED | MAP_NORESERVE;
+  return mmap(added.address, added.bytes, PROT_READ | PROT_WRITE, flags, -1, 0) == MAP_FAILED;
+}
+
+int cudaMalloc(void** out, size_t bytes) {
+  if (!reserve_gpu_bytes(bytes)) return OUT_OF_MEMORY;
+  return add_allocation((Allocation){*out = device_addresses(bytes), bytes});
 }
 
 // Pinned memory has addresses of its own too.
@@ -156,7 +178,7 @@ int cudaPointerGetAttributes(int* type_and_device, const void* address) {
   return SUCCESS;
 }
 
-SUCCEEDS(cudaMemsetAsync) SUCCEEDS(cudaFreeHost)
+SUCCEEDS(cudaMemsetAsync)
 
 // -- streams and events ------------------------------------------------------------------------
 
@@ -258,9 +280,7 @@ RETURNS(cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags, 1)
 
 int load_code(void) {
   double began_s = seconds();
-  __sync_fetch_and_add(&blockers, 1);
-  cudaDeviceSynchronize();
-  __sync_fetch_and_sub(&blockers, 1);
+  await_kernels(1);
   if (seconds() - began_s > 1) REPORT("loading waited %.1f s for a kernel", seconds() - began_s);
   return lasting_error;
 }

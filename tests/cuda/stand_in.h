@@ -9,6 +9,8 @@
 // threads' calls wait behind it.
 // Broken driver: with STAND_IN_INIT_ERROR, CUDA fails to start with that code, and NVML still shows the GPUs.
 // Lazy loading: a kernel's first launch waits until no kernel runs, and other threads' calls wait behind it.
+// Freeing memory waits until no kernel runs. With STAND_IN_FREE_BLOCKS_ALL, other threads' calls wait behind it.
+// With STAND_IN_FREE_RETURNS it does not wait, for tests whose threads stand for processes.
 // Sticky errors: after break_gpu, all calls for streams, events and launches return its error.
 // Values: with STAND_IN_VALUES, copies move their bytes and NCCL's all-reduce adds.
 // Finite memory: a process has STAND_IN_GPU_MIB of it, which allocations and communicators share.
@@ -28,7 +30,8 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { SUCCESS = 0, INVALID_VALUE = 1, NOT_INITIALIZED = 3, NOT_FOUND = 500, NOT_READY = 600, NOT_SUPPORTED = 801 };
+enum { SUCCESS = 0, INVALID_VALUE = 1, OUT_OF_MEMORY = 2, NOT_INITIALIZED = 3 };
+enum { NOT_FOUND = 500, NOT_READY = 600, NOT_SUPPORTED = 801 };
 enum { GPUS = 8, CUDA_VERSION = 13000, LAUNCH_QUEUE = 1024, ARRIVALS = 256 };
 enum { CONFIG_STREAM = 4 };  // the word of a launch's configuration that holds its stream
 #define GPU_BYTES (80UL << 30)
@@ -95,6 +98,7 @@ typedef struct {
 typedef struct {
   char* address;
   size_t bytes;
+  int is_pool;  // of cudaMallocAsync
 } Allocation;
 
 extern int has_context[GPUS];
@@ -120,5 +124,8 @@ int cudaEventQuery(Marker* event);
 Marker* marker_of(void* stream);
 int new_marker(void** out);
 Allocation* allocation_at(const char* address);
+char* device_addresses(size_t bytes);
+int add_allocation(Allocation allocation);
+int cudaFree(char* address);
 int cuInit(unsigned flags);
 int cudaMalloc(void** out, size_t bytes);

@@ -10,10 +10,11 @@ import pytest
 
 @pytest.mark.real_time
 def test_nccl_and_the_path_through_the_host_pass_the_conformance_suite(stand_in, tmp_path):
-    # The members are threads of one process. They would wait for each other's kernels to load, and undo each
-    # other's changes to the environment.
+    # The members are threads of one process. They would wait for each other's kernels to load code or free
+    # memory, and undo each other's changes to the environment.
     threads = {
         "CUDA_MODULE_LOADING": "EAGER",
+        "STAND_IN_FREE_RETURNS": "1",
         "TORCH_NCCL_BLOCKING_WAIT": "1",
         "TORCH_NCCL_EXTRA_DUMP_ON_EXEC": "0",
     }

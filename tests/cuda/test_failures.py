@@ -44,6 +44,11 @@ def test_the_driver_is_asked_for_its_error_code_and_may_block(stand_in, tmp_path
     assert python_ran_on
 
 
+def test_slots_take_the_place_of_torchs_cache_and_are_given_back(stand_in, tmp_path):
+    ((free_mib, error),) = results(stand_in, tmp_path, "slots_on_a_full_gpu")
+    assert free_mib == [156, 256] and "200 MiB" in error and "out of memory" in error
+
+
 @pytest.mark.real_time
 def test_the_doctor_passes_ftar_and_fails_two_planted_bugs(stand_in, tmp_path):
     names = ("doctor", "doctor_with_torchs_query", "doctor_with_a_kernel_that_stays")

@@ -100,6 +100,51 @@ def test_a_job_returns_to_nccl_after_an_outage_and_a_spare_replaces_a_dead_nic(s
     assert job.output.count("the job sums") == 2
 
 
+@pytest.mark.real_time
+@pytest.mark.parametrize(
+    ("fault", "wait", "blocks_all", "replicas"),
+    [
+        ("backward", "synchronize", False, 3),
+        ("backward", "empty_cache", False, 2),
+        ("backward", "empty_cache", True, 3),
+        ("killed", "empty_cache", False, 2),
+        ("forward", "with-the-gil", False, 2),
+    ],
+)
+def test_replicas_that_wait_for_their_device_go_on_without_one_that_hangs(
+    stand_in, tmp_path, fault, wait, blocks_all, replicas
+):
+    healthy = [replica for replica in range(replicas) if replica != 1]
+    variables = {"FTHSDP_NOTICE_SECONDS": "0", "FTHSDP_HANG_SECONDS": "1000"}
+    if blocks_all:
+        variables["STAND_IN_FREE_BLOCKS_ALL"] = "1"
+    with Processes(tmp_path, **stand_in, **variables) as job:
+        job.fthsdp("launch", "--replicas", replicas, "--", HERE / "stalling_job.py", fault, wait)
+        job.runs_until(lambda: all(f"replica {replica} has step 6" in job.output for replica in healthy))
+        output = job.output
+    for replica in healthy:
+        assert output.count(f"replica {replica} starts") == 1, output
+        assert f"replica {replica} has step 5 with {len(healthy)}" in output, output
+    accused = set(re.findall(r"replica [02] accuses \[(.+)\]", output))
+    assert accused == (set() if fault == "killed" else {"1"}), output
+    if wait == "empty_cache":  # the thread that sums was stuck too
+        assert re.search("watchdog of replica [02] aborts", output), output
+    assert "freed communicator" not in output
+
+
+@pytest.mark.parametrize(
+    ("setting", "tensors"),
+    [("expandable_segments:True", "several allocations"), ("backend:cudaMallocAsync", "without a context")],
+)
+def test_a_nic_can_register_the_slots_with_any_allocator(stand_in, tmp_path, setting, tensors):
+    with Processes(tmp_path, **stand_in, PYTORCH_CUDA_ALLOC_CONF=setting) as job:
+        job.patience_s = PATIENCE_S
+        job.fthsdp("launch", "--replicas", 2, "--max-restarts", 0, "--", HERE / "slots_job.py")
+        assert job.statuses() == [0], job.diagnosis()
+    assert re.findall(r"slots are (.*), and tensors (.*)", job.output) == [("plain", tensors)] * 6
+    assert "the job sums by ftar" in job.output
+
+
 def test_each_rank_starts_on_its_nearest_nic_and_stores_no_secret(stand_in, tmp_path):
     (tmp_path / "class/net/lo").mkdir(parents=True)
     for nic in range(3):

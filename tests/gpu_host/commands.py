@@ -50,8 +50,11 @@ def test_on_the_stand_in(name, tmp_path):
     variables = build(tmp_path)
     del variables["TRITON_INTERPRET"], variables["CUDA_VISIBLE_DEVICES"]  # a user sets neither
     if name == "TestNccl":
-        # The stand-in has one queue for all GPUs of a process, so members would block each other's loading.
+        # The stand-in has one queue for all GPUs of a process, so members would wait for each other.
         variables.update(
-            STAND_IN_VALUES="1", CUDA_MODULE_LOADING="EAGER", PYTEST_PLUGINS="tests.cuda.host_kernels"
+            STAND_IN_VALUES="1",
+            STAND_IN_FREE_RETURNS="1",
+            CUDA_MODULE_LOADING="EAGER",
+            PYTEST_PLUGINS="tests.cuda.host_kernels",
         )
     run(name, ROOT / ".venv-cuda/bin/python", variables, tmp_path)

@@ -16,6 +16,7 @@ import torch
 
 from ftruntime.memory import mapped
 
+from ._driver_memory import gpu_bytes
 from .flags import padded
 
 ALIGNMENT_BYTES: Final = 512
@@ -28,10 +29,11 @@ def offsets(sizes: Sequence[int]) -> list[int]:
 
 
 def allocate(size: int, device: torch.device) -> torch.Tensor:
-    """Allocate ``size`` uninitialised bytes. Host memory gets huge pages if the system has them."""
+    """Allocate ``size`` uninitialised bytes that a NIC can register. Host memory gets huge pages if the
+    system has them."""
     if device.type == "cpu":
         return torch.frombuffer(mapped(size), dtype=torch.uint8)
-    return torch.empty(size, dtype=torch.uint8, device=device)
+    return gpu_bytes(size, device)
 
 
 class SumBuffers:

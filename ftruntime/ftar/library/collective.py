@@ -11,11 +11,13 @@ It could complete a barrier in the same way. Since all have the result, no crash
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
 import torch
@@ -24,7 +26,7 @@ import torch.distributed as dist
 from ftruntime.ftar.device.cuda_driver import await_driver, ignore_graph_captures
 from ftruntime.ftar.device.flags import EXACT_BYTES
 from ftruntime.ftar.device.stream import synchronize_stream, thread_setup
-from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, one_line, rest
+from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, is_there, one_line, rest
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import Summing
@@ -32,6 +34,7 @@ from ftruntime.seams import Summing
 from ._bfloat16 import front_half, round_into, widen
 from ._blocking_calls import Abandoned, BlockingCalls
 from ._revoke import revoke
+from ._watchdog import Watchdog, Works
 from .rendezvous import GROUPS, Rendezvous
 
 Group: TypeAlias = Any  # a process group of torch
@@ -62,8 +65,8 @@ class Library(Protocol):
 class Nccl:
     """Creates abortable NCCL process groups, with one GPU for each member, whose errors kill no process.
 
-    The groups run without torch's watchdog thread (!), and ``Collective`` enforces the timeout instead. On a
-    timeout or an error, that watchdog would sleep for a minute and then set a process-wide flag, which makes
+    The groups run without torch's watchdog thread (!), and ``Watchdog`` enforces the timeout instead. On a
+    timeout or an error, torch's would sleep for a minute and then set a process-wide flag, which makes
     the monitor of the replica's own process group abort the process.
     """
 
@@ -217,9 +220,10 @@ class Collective:
                 if timeout_s != self._timeout_s:
                     self._library.set_timeout(self._group, timeout_s)
                     self._timeout_s = timeout_s
-            works = self._begin(wanted, alone)
-            if not alone:
-                self._wait_for_sums(wanted, works)
+                self._sum_buckets(wanted, device)
+            else:
+                for bucket in self._buckets(wanted):
+                    self._addend(wanted, bucket, alone=True)
             for target, total in zip(self._targets, wanted.sums, strict=True):
                 if target.data_ptr() != total.data_ptr():
                     total[: len(target)].copy_(target)
@@ -237,28 +241,82 @@ class Collective:
         finally:
             self._targets = []  # their memory may be used again
 
-    def _begin(self, wanted: Summing, alone: bool) -> list[Any]:
-        """Start a collective for each bucket, and return their work handles. With ``overlaps`` each starts as
-        soon as its gradient is ready, and otherwise only once all gradients are."""
-        works = []
-        buckets = as_they_come(wanted)
-        for bucket in buckets if self._overlaps else list(buckets):
-            values = self._addend(wanted, bucket, alone)
-            self._targets.append(values.view(torch.uint8))
-            if not alone:
-                works.append(self._sum(values, wanted.given_up))
-            if self._library.aborts and self._overlaps:
-                _drop_finished(works)
-        return works
+    def _sum_buckets(self, wanted: Summing, device: torch.device) -> None:
+        """Sum all buckets with the others. If that times out, the Failure accuses members that are late."""
+        works = Works()
+        try:
+            if self._library.aborts:
+                watchdog = Watchdog(
+                    wanted, works, self._rendezvous, device=device, limit_s=self._timeout_s, abort=self._abort
+                )
+                with watchdog:
+                    self._run(wanted._replace(given_up=watchdog.given_up), works)
+            else:  # its collectives wait on the host, and time out by themselves
+                self._run(wanted, works)
+        except Failure as error:
+            # A dead member fails the round at once, and a healthy one may well be computing then.
+            has_waited = time.monotonic() - works.moved_s > self._timeout_s / 2
+            is_unexplained = error.report.error_class is ErrorClass.PEER_LOST and not error.report.accused
+            if has_waited and is_unexplained and not wanted.given_up():
+                self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up, works.finished)
+            raise
+        self._busy = False
+
+    def _run(self, wanted: Summing, works: Works) -> None:
+        """Start a collective for each bucket, and wait for all of them."""
+        runs_beside_script = self._library.aborts and self._overlaps
+        for bucket in self._buckets(wanted):
+            values = self._addend(wanted, bucket, alone=False)
+            if runs_beside_script and bucket == 0:
+                self._await_backward_passes(wanted)
+            elif runs_beside_script:  # or the GPU would idle for that after the last one
+                self._check_off(works, wanted.given_up)
+            works.start(partial(self._sum, values, wanted.given_up))
+        self._rendezvous.submitted(wanted.round, wanted.members, wanted.given_up)
+        idle, finished = 0, works.finished
+        while self._check_off(works, wanted.given_up):
+            idle, finished = rest(idle if finished == works.finished else 0), works.finished
+
+    def _buckets(self, wanted: Summing) -> Iterable[int]:
+        """Return the buckets: with ``overlaps`` each as soon as it is ready, or else once all are."""
+        return as_they_come(wanted) if self._overlaps else list(as_they_come(wanted))
+
+    def _await_backward_passes(self, wanted: Summing) -> None:
+        """Wait until each member has its first gradient, or this one has its last.
+
+        So no kernel waits beside the script for a member that is still loading data or hangs in its forward
+        pass. That matters for calls that wait for the GPU with the GIL, as ``torch.accelerator.empty_cache``
+        does, because the watchdog cannot run then. See Note [A collective that waits on the GPU].
+        """
+        idle = 0
+        with contextlib.suppress(Failure):  # a store may be slow, and other errors come again
+            self._rendezvous.started(wanted.round, wanted.members, 0, wanted.given_up)
+            while not (
+                is_there(wanted, len(wanted.sums) - 1)
+                or wanted.given_up()
+                or self._rendezvous.all_have_gradients(wanted.round, wanted.members, wanted.given_up)
+            ):
+                idle = rest(idle)
+        check_given_up(wanted.given_up)
+
+    def _check_off(self, works: Works, given_up: Callable[[], bool]) -> bool:
+        """Return whether one of ``works`` still runs. Raises Failure if one has failed, or is given up."""
+        if self._library.aborts:
+            await_driver()
+        if is_running := works.check_off():
+            check_given_up(given_up)
+        return is_running
 
     def _addend(self, wanted: Summing, bucket: int, alone: bool) -> torch.Tensor:
-        """Return this member's values of ``bucket``, in the type and the memory in which they are summed."""
+        """Return this member's values of ``bucket``, in the type and the memory in which they are summed.
+        That memory is added to ``_targets``."""
         total = wanted.sums[bucket]
         may_round = self.sends_bfloat16 and self._dtype == torch.float32 and not alone
         is_rounded = may_round and wanted.sizes[bucket] > EXACT_BYTES
         sent, dtype = (front_half(total), torch.bfloat16) if is_rounded else (total, self._dtype)
         # A collective that outlives its round must not write to the sums of a later one (!).
         target = sent if alone or self._library.aborts else torch.empty_like(sent, device="cpu")
+        self._targets.append(target)
         if wanted.grads is None:
             return target.view(dtype).fill_(-0.0)
         if is_rounded:
@@ -328,44 +386,24 @@ class Collective:
         try:
             return self._calls.run(start, given_up) if may_connect else group.allreduce([tensor])
         except Abandoned:
-            if isinstance(self._library, Nccl) and _has_new_nccl_group():
+            if self._must_revoke:
                 revoke(group)
                 has_returned.wait()  # at most the group's timeout; the abort frees what the call polls
             raise
         except RuntimeError as error:
             raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
 
-    def _wait_for_sums(self, wanted: Summing, works: list[Any]) -> None:
-        """Wait for the round's collectives. If they time out, the Failure accuses members that are late."""
-        self._rendezvous.submitted(wanted.round, wanted.members, wanted.given_up)
-        submitted_s = time.monotonic()
-        try:
-            self._wait_for(works, wanted.given_up)
-        except Failure:
-            # A dead member fails the round at once, and a healthy one may well be computing then.
-            if time.monotonic() - submitted_s > self._timeout_s / 2 and not wanted.given_up():
-                self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up)
-            raise
+    @property
+    def _must_revoke(self) -> bool:
+        """Whether an abort would free what a call on another thread still uses."""
+        return isinstance(self._library, Nccl) and _has_new_nccl_group()
 
-    def _wait_for(self, works: list[Any], given_up: Callable[[], bool]) -> None:
-        """Wait for ``works``. Raises Failure if one fails or times out, or as soon as ``given_up()``
-        says that the round was abandoned."""
-        try:
-            for work in works:
-                idle = 0
-                deadline_s = time.monotonic() + self._timeout_s
-                while not work.is_completed():
-                    check_given_up(given_up)
-                    if self._library.aborts and time.monotonic() > deadline_s:
-                        reason = f"all-reduce: timed out after {self._timeout_s:g} s"
-                        raise failure(ErrorClass.PEER_LOST, reason)
-                    idle = rest(idle)
-                    if self._library.aborts:
-                        await_driver()
-                work.wait()
-            self._busy = False
-        except RuntimeError as error:
-            raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
+    def _abort(self) -> None:
+        """End the group's kernels from the watchdog's thread. ``_end_group`` follows."""
+        if self._must_revoke:
+            revoke(self._group)
+        else:
+            self._library.end(self._group, True)
 
     def _end_group(self) -> None:
         if self._group is not None:
@@ -380,16 +418,6 @@ class Collective:
         self._end_group()
         self._rendezvous.close()
         self._calls.close()
-
-
-def _drop_finished(works: list[Any]) -> None:
-    """Check off the leading collectives that have ended, since the GPU would idle for that after the last
-    one. Raises Failure."""
-    try:
-        while len(works) > 1 and works[0].is_completed():
-            works.pop(0).wait()
-    except RuntimeError as error:
-        raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
 
 
 def _set_timeout(group: Group, seconds: float) -> None:

@@ -8,12 +8,16 @@ the same decision: keep the common group, or create one. A missing key identifie
 Each member writes a second key once it has given all its gradients to the library. When a collective times
 out, a missing second key identifies a member whose training hangs. A third key says that the member has
 all sums.
+
+Where collectives start during the backward pass, a healthy member may itself be held up by one. So a fourth
+key exists once a member has its first gradient, and holds how many it has started while it waits for one.
 """
 
 from __future__ import annotations
 
 import re
 import secrets
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -51,6 +55,7 @@ class Rendezvous:
         self._sponsors: dict[MemberId, Sponsor] = {}
         self._stores: dict[MemberId, Store] = {}  # never ``_own``, which a group could block
         self._calls = BlockingCalls()
+        self._asking = threading.Lock()  # a round's watchdog asks too
         self._last: Round = 0  # the newest round that met here
         self.card = f"{host} {self._own.port} {secret}".encode()
         self.know(me, self.card)
@@ -115,16 +120,40 @@ class Rendezvous:
         """Record that this member has given all its gradients of ``round`` to the library."""
         self._ask(members[0], lambda store: store.set(f"{round}/submitted/{self._me}", ""), given_up)
 
-    def accuse_late(
-        self, round: Round, members: tuple[MemberId, ...], given_up: Callable[[], bool] = bool
+    def started(
+        self, round: Round, members: tuple[MemberId, ...], count: int, given_up: Callable[[], bool]
     ) -> None:
-        """Raise a Failure that blames the members that have not issued all their all-reduces, if any."""
-        keys = {member: f"{round}/submitted/{member}" for member in members}
-        self._ask(
-            members[0],
-            lambda store: _accuse_absent(store, keys, "did not finish computing gradients"),
-            given_up,
-        )
+        """Record that this member waits for one of the ``count`` collectives that it has started. With 0, it
+        has its first gradient, and waits for none."""
+        self._ask(members[0], lambda store: store.set(f"{round}/started/{self._me}", str(count)), given_up)
+
+    def all_have_gradients(
+        self, round: Round, members: tuple[MemberId, ...], given_up: Callable[[], bool]
+    ) -> bool:
+        """Return whether all members have called ``started``. Those of version 0.10 never do."""
+        keys = [f"{round}/started/{member}" for member in members]
+        return self._ask(members[0], lambda store: store.check(keys), given_up)
+
+    def accuse_late(
+        self,
+        round: Round,
+        members: tuple[MemberId, ...],
+        given_up: Callable[[], bool] = bool,
+        finished: int = 0,
+    ) -> None:
+        """Raise a Failure that blames the members that have not issued all their all-reduces, if any. It
+        spares those that are known to have started more than the ``finished`` ones."""
+
+        def accuse(store: Store) -> None:
+            def waits_too(member: MemberId) -> bool:
+                key = f"{round}/started/{member}"
+                return store.check([key]) and int(store.get(key)) > finished
+
+            others = (member for member in members if member != self._me and not waits_too(member))
+            keys = {member: f"{round}/submitted/{member}" for member in others}
+            _accuse_absent(store, keys, "did not finish computing gradients")
+
+        self._ask(members[0], accuse, given_up)
 
     def confirm(
         self, round: Round, members: tuple[MemberId, ...], patience: float, given_up: Callable[[], bool]
@@ -140,15 +169,17 @@ class Rendezvous:
 
     def _ask(self, first: MemberId, request: Callable[[Store], T], given_up: Callable[[], bool]) -> T:
         """Make ``request`` to the store of member ``first``. Its errors become a Failure that accuses it."""
-        store = self._own if first == self._me else self.store(first, given_up)
-        try:
-            return request(store) if first == self._me else self._calls.run(partial(request, store), given_up)
-        except Abandoned:
-            self.forget(first)
-            raise
-        except RuntimeError as error:
-            self.forget(first)
-            raise _unreachable(first, error) from None
+        with self._asking:
+            is_own = first == self._me
+            store = self._own if is_own else self.store(first, given_up)
+            try:
+                return request(store) if is_own else self._calls.run(partial(request, store), given_up)
+            except Abandoned:
+                self.forget(first)
+                raise
+            except RuntimeError as error:
+                self.forget(first)
+                raise _unreachable(first, error) from None
 
     def _delete_old_keys(self, round: Round, group: Round) -> None:
         """Delete the rendezvous keys of old rounds from this member's store. The previous round's keys stay,

@@ -1,0 +1,153 @@
+"""Follows the collectives of a round, and aborts them from a thread of its own if they stall.
+
+Note [A collective that waits on the GPU]
+NCCL's kernel runs until all members have come. ``torch.cuda.synchronize()``, ``cudaFree`` and the loading of
+a kernel wait for it, so the script may never reach its last bucket. The thread that sums can be stuck too:
+torch holds its allocator's lock during ``cudaFree``, and the driver may block all calls. So the deadline
+belongs to a thread that allocates nothing, and that calls CUDA only after the driver has answered.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+import torch
+
+from ftruntime.ftar._deadline import Deadline
+from ftruntime.ftar.device.stream import thread_setup
+from ftruntime.ftar.waiting import Failure, check_given_up, failure, is_there, one_line
+from ftruntime.gpu_health import is_driver_blocked
+from ftruntime.protocol.errors import ErrorClass, ErrorReport
+from ftruntime.seams import Summing
+from ftruntime.threads import RankThread
+
+from .rendezvous import Rendezvous
+
+LOOK_S: Final = 0.2  # between looks, unless the limit is short
+MIN_LOOKS: Final = 10  # within the limit
+GRACE_S: Final = 0.2  # for the thread that sums to leave NCCL and abort by itself, which NCCL prefers
+
+
+class Works:
+    """Counts the collectives of a round. One thread starts them, and any may check them off.
+
+    started:  how many have been started, including one whose call has not returned
+    moved_s:  when one last started or finished
+    """
+
+    def __init__(self) -> None:
+        self._handles: list[Any] = []  # None for those that have finished
+        self.started = 0
+        self.finished = 0
+        self.moved_s = time.monotonic()
+
+    def start(self, begin: Callable[[], Any]) -> None:
+        """Add the collective whose work handle ``begin`` returns."""
+        self.started += 1  # the call can block after it has launched the kernel
+        self._handles.append(begin())
+        self.moved_s = time.monotonic()
+
+    def check_off(self) -> bool:
+        """Count the leading collectives that have ended, and return whether the next is known to run. Raises
+        Failure if one has failed."""
+        try:
+            while (number := self.finished) < len(self._handles):
+                if (work := self._handles[number]) is not None:
+                    if not work.is_completed():
+                        return True
+                    work.wait()  # raises the error of one that only counts as completed
+                self._handles[number], self.finished, self.moved_s = None, number + 1, time.monotonic()
+        except RuntimeError as error:
+            raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
+        return False
+
+
+class Watchdog:
+    """Fails the ``with`` block in which ``works`` sum ``wanted``, if for ``limit_s`` a collective waits and
+    nothing else happens: none starts or ends, and the device completes no gradient.
+
+    The block must poll ``given_up``. If it does not end soon after that is true, ``abort`` is called.
+    """
+
+    def __init__(
+        self,
+        wanted: Summing,
+        works: Works,
+        rendezvous: Rendezvous,
+        *,
+        device: torch.device,
+        limit_s: float,
+        abort: Callable[[], object],
+    ) -> None:
+        self._wanted = wanted
+        self._works = works
+        self._rendezvous = rendezvous
+        self._set_up = thread_setup(device)
+        self._limit_s = limit_s
+        self._abort = abort
+        self._computed = 0  # the leading buckets whose gradients the device has completed
+        self._report: ErrorReport | None = None
+        self._has_ended = threading.Event()
+        self._thread = RankThread(target=self._run, name="ft-sums-watchdog", daemon=True)
+
+    def given_up(self) -> bool:
+        return self._report is not None or self._wanted.given_up()
+
+    def __enter__(self) -> Watchdog:
+        self._thread.start()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._has_ended.set()
+        self._thread.join()
+        may_follow = isinstance(error, Failure) and error.report.error_class < ErrorClass.LOCAL_FATAL
+        # Also without an error, because aborted collectives pass as finished.
+        if self._report is not None and (error is None or may_follow):
+            raise Failure(self._report) from None
+
+    def _run(self) -> None:
+        try:
+            self._watch()
+        except Failure as error:
+            self._report = error.report
+            if not self._has_ended.wait(GRACE_S):
+                with contextlib.suppress(RuntimeError):  # the thread that sums tries again, and reports it
+                    self._abort()
+
+    def _watch(self) -> None:
+        """Return when the block has ended. Raises Failure if it must end."""
+        wanted, works = self._wanted, self._works
+        started = finished = published = 0  # at the last look
+        progress = (0, 0, 0)
+        deadline = Deadline(self._limit_s, time.monotonic())
+        while not self._has_ended.wait(min(LOOK_S, self._limit_s / MIN_LOOKS)):
+            if works.finished < works.started:
+                check_given_up(wanted.given_up)
+            # Only a collective that has been unfinished since the last look is worth a question to CUDA.
+            is_running = works.finished == finished < started and self._ask_device()
+            is_waiting = works.finished == finished < started
+            started, finished = works.started, works.finished
+            if published != (count := started if is_waiting else 0):
+                published = count
+                self._rendezvous.started(wanted.round, wanted.members, published, wanted.given_up)
+            before, progress = progress, (started, finished, self._computed)
+            if progress != before or not is_waiting:
+                deadline = Deadline(self._limit_s, time.monotonic())
+            elif deadline.has_passed(time.monotonic()):
+                # A blocked driver or a slow connection is no fault, unless some member is missing.
+                self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up, finished)
+                if is_running:
+                    raise failure(ErrorClass.PEER_LOST, f"all-reduce: timed out after {self._limit_s:g} s")
+
+    def _ask_device(self) -> bool:
+        """Update the counts, unless the driver is blocked. Return whether a collective is known to run."""
+        if is_driver_blocked():
+            return False
+        self._set_up()
+        while is_there(self._wanted, self._computed):
+            self._computed += 1
+        return self._works.check_off()
