@@ -29,6 +29,10 @@ DAMAGED_CHECKPOINT: Final = "damaged checkpoint"  # a new run cannot begin from 
 DEBUGGER_QUIT: Final = "BdbQuit"  # the user has quit a debugger, which ends the job
 _JOB_FINISHED: Final = "job finished"  # the start is refused, since its new settings would train no step
 NEXT_PHASE: Final = "next phase"  # no failure: the script has reached its next Trainer, which needs a restart
+# The kinds that no samples can cause.
+REFUSALS: Final = frozenset(
+    ("ConfigError", COMPUTES_DIFFERENTLY, DATA_DIFFERS, DAMAGED_CHECKPOINT, DEBUGGER_QUIT, _JOB_FINISHED)
+)
 
 
 class FailureRecord(msgspec.Struct, frozen=True):

@@ -5,7 +5,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from ftruntime.failure_record import DATA_DIFFERS, VARIABLE, FailureRecord, take_failure, write_failure
+from ftruntime.failure_record import (
+    DATA_DIFFERS,
+    REFUSALS,
+    VARIABLE,
+    FailureRecord,
+    take_failure,
+    write_failure,
+)
 from ftruntime.launch.lost_time import LostTime
 from ftruntime.launch.rules.job_progress import JobProgress
 from ftruntime.protocol.head import Commit, Rollback
@@ -88,6 +95,24 @@ def test_samples_that_end_a_second_replica_end_the_job_although_it_commits():
     for step in (50, 60):
         fail(progress, at(step, range(1, 5), lagging=3, reader=1), 1)
     assert progress.fatal and progress.samples == (SampleRange(0, 3, 1),)
+
+
+@pytest.mark.parametrize("kind", [*sorted(REFUSALS), "for good"])
+@pytest.mark.parametrize("kills", [1, 2])
+def test_a_refusal_blames_no_samples_whatever_failed_before_it(kind, kills):
+    progress = JobProgress(2, 600)
+    fail(progress, at(3), *[0] * kills)
+    assert bool(progress.samples) == (kills == 2)
+    refusal = None if kind == "for good" else FailureRecord(0, kind, "it is refused")
+    assert progress.failed(life(0), "it is refused", refusal, 0.0, 5, for_good=refusal is None)
+    assert not progress.samples and not progress.open[-1].samples
+
+
+def test_samples_that_another_replica_has_trained_are_no_longer_blamed():
+    progress = JobProgress(2, 600)
+    assert fail(progress, at(3), 0, 0) == [False, True] and progress.samples
+    progress.see(at(4), 0.0)
+    assert not progress.samples
 
 
 def test_a_replica_that_never_gets_to_train_is_given_up_while_the_others_commit():

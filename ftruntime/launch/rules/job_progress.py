@@ -21,7 +21,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
-from ftruntime.failure_record import DATA_DIFFERS, FailureRecord
+from ftruntime.failure_record import DATA_DIFFERS, REFUSALS, FailureRecord
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Replica, Step
 from ftruntime.protocol.ledger import SampleRange
@@ -66,7 +66,7 @@ class JobProgress:
 
     highest, highest_s:  the highest committed step, and when it was first seen
     fatal:               why the job cannot go on, once that is known
-    samples:             those on which a replica was last given up
+    samples:             those on which a replica was last given up, while skipping them may help
     has_different_data:  whether the replicas have found at their start that their data differs
     """
 
@@ -111,6 +111,7 @@ class JobProgress:
                 failure.untrained &= failure.replica not in trained
                 failure.samples = _untrained(head, failure.samples)
             self.open = [f for f in self.open if f.step >= head.end.step or f.samples or f.untrained]
+            self.samples = _untrained(head, self.samples)
         self._plans |= {member.replica: head.plan for member in head.plan.contributors}
 
     def see_steps(self, count: StepCount) -> None:
@@ -137,15 +138,19 @@ class JobProgress:
         now: float,
         among: int,
         is_free: bool = False,
+        for_good: bool = False,
     ) -> str:
         """Count a failure of ``member``, one of ``among`` replicas that have hosts. Return why it must not be
-        restarted again, or "" to restart it."""
+        restarted again, or "" to restart it. ``for_good`` is as in ``LifeEnd``."""
         head, replica = self._head, member.replica
         plan = self._plans.get(replica)
         is_over = head is not None and head.finished
         samples = (
             _untrained(head, plan.ranges_of(member)) if head and plan and member in plan.contributors else ()
         )
+        is_refused = for_good or (record is not None and record.kind in REFUSALS)
+        if is_refused:  # no samples are its cause, whatever an earlier failure was training
+            samples = self.samples = ()
         at_start = not ((head and member.incarnation) or record or is_over)
         untrained = record is not None and record.step == 0
         new = OpenFailure(
@@ -166,7 +171,8 @@ class JobProgress:
             return ""
         if record is None and len(own) == 1:  # one kill shows no loop, even with a single try
             return ""
-        self.samples = next((f.samples for f in reversed([*at_step, *own]) if f.samples), ())
+        if not is_refused:
+            self.samples = next((f.samples for f in reversed([*at_step, *own]) if f.samples), ())
         on_samples = list(filter(new.shares_samples, self.open))
         if not is_over and (self._repeating(on_samples) > 1 or self._repeating(at_step) > among / 2):
             self.fatal = f"its replicas keep failing, and it has reached step {self.highest}"

@@ -563,7 +563,8 @@ class Supervisor:
             why = self.progress.failed_alone(end.reason, now)
         else:
             among = sum(other.lacks_hosts_since is None for other in self._replicas.values())
-            why = self.progress.failed(member, end.reason, end.record, now, among, cause is Cause.STALLED)
+            is_free = cause is Cause.STALLED
+            why = self.progress.failed(member, end.reason, end.record, now, among, is_free, end.for_good)
         life.failure = self.progress.open[-1]
         return why
 
