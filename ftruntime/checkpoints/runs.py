@@ -50,6 +50,7 @@ _CARRY_FORMAT: Final = 3  # only for a stream with "carry", which earlier releas
 _SEEDS_FORMAT: Final = 4  # only for a stream with "own_seeds", to which they would give other random numbers
 _COUNT_FORMAT: Final = 5  # only with "counted"
 _JOB_SEEDS_FORMAT: Final = 6  # only with ``JobSeeds``, which earlier releases would ignore
+_SAMPLER_FORMAT: Final = 7  # only with constants "sampler: ...", without which they would read other rows
 INITIAL: Final = "initial"  # the name of the checkpoint that holds the state with which a run begins
 SKIPS: Final = "skips.json"
 NOTED_REPLICAS: Final = (0, 1)  # two show whether a script always makes the same weights
@@ -96,6 +97,8 @@ def write_run(folder: Path, digest: str, run: Run) -> None:
         number = _COUNT_FORMAT
     if any(JobSeeds.of(run.config)):
         number = _JOB_SEEDS_FORMAT
+    if any(name.startswith("sampler: ") for name in run.feed):
+        number = _SAMPLER_FORMAT
     content = with_checksum(msgspec.structs.replace(run, format=number))
     if not (file.exists() and file.read_bytes() == content):
         durable(file, content)
@@ -112,7 +115,7 @@ def read_run(folder: Path, digest: str = "*") -> Run | None:
             return None
         file = files[-1]
         content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
-        if why := refusal_of_json(content, _JOB_SEEDS_FORMAT):
+        if why := refusal_of_json(content, _SAMPLER_FORMAT):
             raise ConfigError(f"{file}: {why}")
         run = msgspec.json.decode(checked(content), type=Run)
         named = re.fullmatch(r"settings-([0-9a-f]{16})\.json", file.name)
@@ -132,7 +135,7 @@ def run_of(checkpoint: Path) -> Run | None:
     else from the run's folder. Raises BadCheckpoint and ConfigError."""
     with contextlib.suppress(BadCheckpoint):  # reported if the checkpoint is used
         if settings := read_seal(checkpoint).settings:
-            if why := refusal_of_json(settings.encode(), _JOB_SEEDS_FORMAT):
+            if why := refusal_of_json(settings.encode(), _SAMPLER_FORMAT):
                 raise ConfigError(f"{checkpoint}: the settings' {why}")
             return msgspec.json.decode(settings, type=Run)
     return read_run(checkpoint.parent)

@@ -9,7 +9,6 @@ import atexit
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from functools import partial
-from pathlib import Path
 
 import msgspec
 from torch.profiler import record_function
@@ -62,7 +61,7 @@ from .membership.standalone import Standalone
 from .model.accelerator import room_for_all_reduce
 from .runs._miscount import restart_to_count
 from .runs.script_settings import update_settings
-from .start_up import Entry, Script, StartUp
+from .start_up import Entry, Script, StartUp, data_folder
 from .state.trainee import TorchTrainee
 
 
@@ -117,14 +116,10 @@ class RankProcess:
 
     def _open_feed(self, config: JobConfig) -> None:
         share = Share(self._me.replica, self._layout.batch_index, self._layout.batch_ranks)
-        folder = self._data_folder(self._me.checkpoints)
+        folder = data_folder(self._me.checkpoints, self.entry.key)
         if is_url(folder):  # loaders must not depend on an object store, whose outage would stall them
-            self._feed.bucket, folder = folder, self._data_folder(self._me.journals)
+            self._feed.bucket, folder = folder, data_folder(self._me.journals, self.entry.key)
         self._feed.open(config, share, folder)
-
-    def _data_folder(self, place: Path | None) -> Path | None:
-        # Another job's stream may begin alike, and go on differently (!).
-        return place / f"data-{self.entry.key}" if place is not None and self.entry.key else place
 
     def _settings(self, config: JobConfig, position: int) -> Settings:
         me = self._me
@@ -212,8 +207,12 @@ class RankProcess:
         if minutes and self.drivers[0].rank.leader is not None and self.drivers[0].checkpoint_writer.keeps:
             SaveClock(self.drivers[0], minutes)
         works = self._ordered()
-        if isinstance(self._feed, IteratedFeed) and self._execution.resumes:
-            works = Seeker(self._feed, self.drivers[0]).works(works)
+        if (
+            isinstance(self._feed, IteratedFeed | IndexedFeed)
+            and self._feed.seeks
+            and self._execution.resumes
+        ):
+            works = Seeker(self._feed, self.drivers).works(works)
         while True:
             with record_function("fthsdp.wait"):
                 work = next(works, None)
@@ -278,7 +277,8 @@ class RankProcess:
         config = self.config
         ranges = self._first_ranges(config.samples_per_step)
         skips = self.entry.skips
-        ranges = Gaps(beginning(config).ledger, skips).around({0: ranges})[0]  # they may crash the script
+        ledger = self._feed.warm_up_ledger(beginning(config).ledger)
+        ranges = Gaps(ledger, skips).around({0: ranges})[0]  # they may crash the script
         work = self._warm_up_work(config, ranges)
         work.scales = {} if takes_scales(self.trainee.place, config) else None
         return work
@@ -288,7 +288,8 @@ class RankProcess:
         their warm-ups all take those of replica 0."""
         c = self.config
         replica = self._me.replica if self.entry.self_test is None else 0
-        return assign(beginning(c).ledger, [replica], c.replicas, samples, c.max_stream_lag)[replica]
+        ledger = self._feed.warm_up_ledger(beginning(c).ledger)
+        return assign(ledger, [replica], c.replicas, samples, c.max_stream_lag)[replica]
 
     def _warm_up_work(self, config: JobConfig, ranges: Ranges) -> Work:
         begins = beginning(config)

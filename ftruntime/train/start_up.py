@@ -88,6 +88,12 @@ def is_only_replica(me: Environment) -> bool:
     return me.replicas == 1 and me.layouts is None
 
 
+def data_folder(place: Path | None, key: str) -> Path | None:
+    """Return the folder in ``place`` for the files of the feed of the job with ``key``."""
+    # Another job's stream may begin alike, and go on differently (!).
+    return place / f"data-{key}" if place is not None and key else place
+
+
 class Script(NamedTuple):
     """Holds the arguments ``given`` to a Trainer, and what was made of them. ``settings`` are those for the
     ``JobConfig``."""
@@ -324,7 +330,8 @@ class StartUp:
             is_testable = bool(program and can_reread and script.given.warm_up and not script.request)
             self._me = me = script.standalone.begin(values, program.own if program else None, is_testable)
             self.phase = Phase(me)
-        self._resumption = Resumption(me, trainee, chosen, config, program, self.phase)
+        needed = (self._feed.state or FeedState()).needed
+        self._resumption = Resumption(me, trainee, chosen, config, program, self.phase, needed)
         if (end := self.phase.end) is not None:
             if me.checkpoints is not None and me.replica == me.position == 0:
                 own = self._resumption.as_requested()
@@ -360,7 +367,11 @@ class StartUp:
         if self._feed.state is not None:
             self._feed.state.values.update(self._resumption.inherited_feed)
             self._feed.state.earlier = self._resumption.earlier_feed
+            self._feed.state.begins_run = not self._resumption.joins
             self._feed.state.counted = self._resumption.earlier_count
+            if self._resumption.continues and (run := self._resumption.predecessor) is not None:
+                self._feed.state.folder = data_folder(me.checkpoints, run.key)
+                self._feed.state.saved_ledger = self._resumption.newest_saved()[1]
         if isinstance(self._feed, IndexedFeed) and self._script.standalone:  # it cannot restart itself
             self._feed.recount_if_quick()
         # Data that a running job accepts elsewhere may only be wrong on this host.
@@ -373,9 +384,10 @@ class StartUp:
                     state.values["order"] = (state.earlier or {}).get("order", 0)
             elif program and me.checkpoints and me.replicas > 1 and (head is None or not head.end.step):
                 own = msgspec.structs.replace(program.own, order=config.initial_digest)
-                check_first_data(me, me.checkpoints, (self._resumption.job_id, self.phase.number), own)
+                job = self._resumption.job_id, self.phase.number
+                check_first_data(me, me.checkpoints, job, own, self._feed.seed_advice)
             try:
-                self._resumption.check_data(config.initial_digest)
+                self._resumption.check_data(config.initial_digest, self._feed.seed_advice)
             except ConfigError as error:
                 # Without a record it would count as an outage, for which a replica is restarted for ever.
                 write_failure(FailureRecord(0, ConfigError.__name__, f"ConfigError: {error}"))

@@ -33,6 +33,7 @@ class FedJob:
         for index, feed in enumerate(self.feeds[replica]):
             if self.state:
                 feed.state.load_state_dict(self.state)
+                feed.state.begins_run = bool(self.given.origin.ledger)
             if before and feed.state is not None:  # as the run's description tells a later life
                 feed.state.earlier = dict(before[index].state.values)
             self.config = check(feed.configure(self.given, ranks))

@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from ftruntime.checkpoints.runs import read_run
 from tests.released import store_744ab23c as store
 from tests.released import training_744ab23c as sampled
 from tests.released import unchanged_744ab23c as unchanged
@@ -25,6 +26,13 @@ def microbatches(folder):
     return [rows for _, rows in sorted(found.items())]
 
 
+def plain_batches(epoch):
+    samplers = [sampled.Padded(rank, 2) for rank in range(2)]
+    for sampler in samplers:
+        sampler.set_epoch(epoch)
+    return [batch for turn in zip(*(one.batches() for one in samplers), strict=True) for batch in turn]
+
+
 def rows_in(batches):
     return [row for batch in batches for row in batch]
 
@@ -40,6 +48,17 @@ def test_a_stored_job_with_its_own_sampler_trains_each_row_of_its_epoch_once(req
     assert updates(folder)[0] == step + 1
     rows = rows_in(microbatches(folder))
     assert Counter(rows[: 2 * sampled.ROWS]) == dict.fromkeys(range(sampled.ROWS), 2)
+    if kind == "padded":  # the later epochs have the plain loop's batches
+        plain = [batch for epoch in range(2, sampled.EPOCHS) for batch in plain_batches(epoch)]
+        assert len(rows) == 2 * sampled.ROWS + len(rows_in(plain))
+        assert list(filter(None, microbatches(folder)))[-len(plain) :] == plain
+
+
+def test_a_stored_job_with_whole_batches_has_a_new_format_and_stays_finished(request):
+    folder = unpack_where_stored(RELEASE, request) / "padded"
+    weights, steps = store.finish(folder), updates(folder)
+    assert sorted(read_run(file.parent).format for file in folder.glob("saved/*/settings-*.json")) == [5, 7]
+    assert (store.finish(folder), updates(folder)) == (weights, steps)
 
 
 @pytest.mark.parametrize("kind", ["batched", "carried"])

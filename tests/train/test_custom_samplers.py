@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+from functools import partial
 
 import pytest
 import torch
@@ -65,6 +66,19 @@ def test_a_restart_counts_no_future_epoch_and_ends_with_the_last_sample(last_epo
         start(5, until=None, growth=2)
     rest, _ = start(last_epochs, until=None)
     assert first + second + rest == [row for epoch in range(last_epochs) for row in range(8 + epoch)]
+
+
+@pytest.mark.slow
+def test_more_epochs_are_counted_from_the_present_one(tmp_path):
+    def main(epochs):
+        sys.argv[1:] = ["0"]
+        rows = trained_rows(DataLoader(range(8), 4, sampler=Growing()), epochs=epochs)
+        torch.save((rows, passes), tmp_path / "result")
+
+    for epochs in (30, 32):
+        run_job(partial(main, epochs), 1, tmp_path / "run", replicas=1)
+    rows, listed = torch.load(tmp_path / "result")
+    assert rows == 2 * list(range(8)) and set(listed) == {0, 29, 30, 31}
 
 
 class Configured(Growing):

@@ -3,19 +3,21 @@
 import json
 import os
 import pickle
+import signal
 import subprocess
 import sys
 from collections import Counter
 from functools import partial
+from itertools import product
 
 import pytest
 import torch
 import torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, RandomSampler
 
 from fthsdp import Trainer, job_size, replica_mesh
 from ftruntime.train.feeds import _sampler_shares
-from ftruntime.train.feeds.samplers import _shares_of, order_of
+from ftruntime.train.feeds.samplers import _shares_of, order_of, seed_advice
 from ftruntime.train.model.replica_collectives import Held
 from tests.forked_jobs import Kills, run_job
 
@@ -136,7 +138,8 @@ def epochs_of(at_each_rank, monkeypatch):
         def listed(rank):
             order = order_of(loader_of(kind, rank, rows), shares=_sampler_shares.confirmed(found[rank]))
             order = pickle.loads(pickle.dumps(order))  # as for a spawned worker
-            return [order._epoch(epoch) for epoch in range(3)]
+            located = [order.locate(number) for number in range(order.total(3))]
+            return [[item for at, item in located if at == epoch] for epoch in range(3)]
 
         return at_each_rank(listed)
 
@@ -223,9 +226,12 @@ def train(kind, folder, kills=0, until=None):
         faults.after_backward(step)
 
 
+def batches_in(folder):
+    return [json.loads(line) for file in folder.glob("rows-*") for line in file.read_text().splitlines()]
+
+
 def trained(folder):
-    lines = [line for file in folder.glob("rows-*") for line in file.read_text().splitlines()]
-    return Counter(row for line in lines for row in json.loads(line))
+    return Counter(row for batch in batches_in(folder) for row in batch)
 
 
 @pytest.mark.slow
@@ -234,6 +240,59 @@ def test_each_row_is_trained_once_in_each_epoch_through_a_kill_and_with_fewer_re
     assert (tmp_path / "steps").read_text() == "3" and trained(tmp_path).total() < 3 * len(ROWS)
     run_job(partial(train, ByLength, tmp_path), 2, tmp_path / "run", replicas=1)
     assert trained(tmp_path) == dict.fromkeys(ROWS, 3)
+    plain = []
+    for rank, epoch in product(range(2), range(3)):
+        loader = loader_of(ByLength, rank)
+        loader.sampler.set_epoch(epoch)
+        plain += [set(batch.tolist()) for batch in loader]
+    assert all(any(set(batch) <= one for one in plain) for batch in batches_in(tmp_path))
+
+
+class DrawsSeed(DistributedSampler):
+    def __init__(self, *arguments):
+        seed = torch.tensor(os.getpid())
+        dist.broadcast(seed, 0)
+        super().__init__(*arguments, seed=seed.item())
+
+
+def die_in_step_5(kind):
+    replica_mesh()
+    model = torch.nn.Linear(1, 1)
+    job = Trainer(model, torch.optim.SGD(model.parameters()), loader_of(kind, dist.get_rank()), save_every=2)
+    for step in job.steps(9):
+        if step.number == 5:
+            os.kill(os.getpid(), signal.SIGKILL)
+        for x in step:
+            step.backward(model(x[:, None].float()).mean())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("replicas", "error"), [(1, "is not the job's"), (3, "differs between the replicas")]
+)
+def test_a_seed_that_is_drawn_at_each_start_is_named_and_no_skip_is_advised(tmp_path, replicas, error):
+    with pytest.raises(SystemExit):
+        run_job(partial(die_in_step_5, DrawsSeed), 2, tmp_path, replicas=replicas)
+    said = (tmp_path / "output").read_text()
+    assert error in said and "sampler DrawsSeed gets a new seed at each start, give it a fixed seed" in said
+    assert " skip " not in said
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"sampler": DistributedSampler(ROWS, 1, 0)}, "the sampler DistributedSampler gets"),
+        ({"batch_sampler": Around(ROWS, 1, 0)}, "Around or its DistributedSampler"),
+        (
+            {"sampler": RandomSampler(ROWS, generator=torch.Generator())},
+            "generator of the sampler RandomSampler",
+        ),
+        ({"shuffle": True}, ""),
+    ],
+)
+def test_only_a_sampler_whose_seed_the_script_chooses_is_named(options, named):
+    advice = seed_advice(DataLoader(ROWS, **options))
+    assert named in advice and bool(advice) == bool(named)
 
 
 @pytest.mark.slow

@@ -24,9 +24,9 @@ class _FirstData(msgspec.Struct):
     samples: dict[str, str]
 
 
-def check_first_data(me: Environment, checkpoints: Path, job: object, own: Program) -> None:
+def check_first_data(me: Environment, checkpoints: Path, job: object, own: Program, advice: str = "") -> None:
     """Raise MisfitError if a replica that was launched with this one has other data. ``job`` identifies the
-    job and its phase. All ranks of the replica must call it."""
+    job and its phase, and ``advice`` is ``Feed.seed_advice``. All ranks of the replica must call it."""
     # The restart count and the source are in the key, so that a mended script is not held to its old data.
     key = zlib.crc32(repr((job, me.life, sorted(own.files.items()))).encode())
 
@@ -44,6 +44,6 @@ def check_first_data(me: Environment, checkpoints: Path, job: object, own: Progr
     samples = [] if own.own_data else differing(own.data, first.samples)
     if samples or own.order != first.order:
         what = samples[0] if samples else "its size, content, order or seed"
-        reason = f"the data differs between the replicas ({what}). {UNSEEDED}"
+        reason = f"the data differs between the replicas ({what}). {advice}{UNSEEDED}"
         write_failure(FailureRecord(0, DATA_DIFFERS, reason))
         raise MisfitError(reason)

@@ -17,7 +17,7 @@ from ._progress import Progress
 from .custom_sampler import ReplayedOrder
 from .feed import Feed
 from .indexed import IndexedFeed
-from .samplers import order_of
+from .samplers import Order, order_of
 
 MOST_SEEDS: Final = 1000
 MOST_LISTED_SAMPLES: Final = 10_000_000  # a limit in seconds would make the order depend on the host
@@ -27,7 +27,13 @@ _global_batches = WeakKeyDictionary[Any, int]()  # of the loaders whose steps th
 
 def steps_per_epoch(feed: IndexedFeed, global_batch: int) -> int:
     _global_batches[feed._loader] = global_batch
-    return -(-feed.epoch_size // global_batch) * feed.repeats
+    return _steps(feed._order, global_batch) * feed.repeats
+
+
+def _steps(order: Order | ReplayedOrder, global_batch: int) -> int:
+    """Count an epoch's empty places, and the rows of ``drop_last``, which a stored job may train."""
+    places = max(order.size, order.places) if isinstance(order, ReplayedOrder) else order.size
+    return -(-places // global_batch)
 
 
 def order_seed(feed: Feed, seed: int) -> int:
@@ -36,13 +42,13 @@ def order_seed(feed: Feed, seed: int) -> int:
         return seed
     if not (batch := _global_batches.get(feed._loader)):
         return seed
-    counted = -(-feed.epoch_size // batch)
+    counted = _steps(feed._order, batch)
     samples = sum(feed._order.batch_sizes) or feed.epoch_size
     progress, lengths = Progress(), []
     for attempt in range(min(MOST_SEEDS, 1 + MOST_LISTED_SAMPLES // samples)):
         progress.report(f"looking for an order with the steps that job_size has counted: attempt {attempt}")
         derived = random_bits(seed, attempt) if attempt else seed
-        lengths.append(-(-order_of(feed._loader, derived, feed._shares).size // batch))
+        lengths.append(_steps(order_of(feed._loader, derived, feed._shares), batch))
         if lengths[-1] == counted:
             return derived
     say(

@@ -63,22 +63,47 @@ class AllShares:
         """One for each share, since a sampler may carry state from epoch to epoch."""
         return [_copy(self.original, self._dataset) for _ in range(self.listed.shares)]
 
-    def set_epoch(self, epoch: int) -> None:
+    def each_share(self) -> Iterator[Any]:
+        """Yield the sampler of each share, which has that rank until the next one is taken."""
         for share, sampler in enumerate(self._copies):
             with _as_share(sampler, share, self.listed.shares):
-                set_epoch(sampler, epoch)
+                yield sampler
+
+    def set_epoch(self, epoch: int) -> None:
+        for sampler in self.each_share():
+            set_epoch(sampler, epoch)
 
     def __iter__(self) -> Iterator[Any]:
+        return iter(self.joined(self.microbatches()))
+
+    def microbatches(self) -> list[list[Any]]:
+        """List the next epoch. Each microbatch of a batch sampler is a list of one batch."""
         # The ranks of a plain loop must shuffle alike before they split, so their generators are alike.
         key = int(torch.randint(1 << 62, (), device="cpu"))
-        size = self._batch or 1
-        microbatches = []
-        for share, sampler in enumerate(self._copies):
-            with _as_share(sampler, share, self.listed.shares), seeded(key):
-                items = _items(sampler, self._batch)
-            microbatches.append([items[at : at + size] for at in range(0, len(items), size)])
-        items = [item for turn in zip_longest(*microbatches, fillvalue=()) for item in chain(*turn)]
-        return iter(items if self.keeps_padding else self._without_padding(items))
+        shares = []
+        for sampler in self.each_share():
+            with seeded(key):
+                shares.append(batches_of(_items(sampler, self._batch), self._batch or 1))
+        return [batch for turn in zip_longest(*shares) for batch in turn if batch is not None]
+
+    def joined(self, microbatches: list[list[Any]]) -> list[Any]:
+        items = list(chain.from_iterable(microbatches))
+        return items if self.keeps_padding else self._without_padding(items)
+
+    def each_row_once(self, microbatches: list[list[Any]]) -> list[list[Any]]:
+        """Leave out the rows that only pad the shares. If all ``microbatches`` are full they stay so, since
+        the script may need that, as for batch normalization or fixed shapes."""
+        if all(len(batch) == self._batch for batch in microbatches):
+            return microbatches
+        if len(self.joined(microbatches)) == sum(map(len, microbatches)):
+            return microbatches
+        seen: set[int] = set()
+        kept = []
+        for batch in microbatches:
+            if rows := [row for row in dict.fromkeys(batch) if row not in seen]:
+                kept.append(rows)
+                seen.update(rows)
+        return kept
 
     def __len__(self) -> int:
         return self._length
@@ -148,6 +173,18 @@ def set_epoch(sampler: Any, epoch: int) -> None:
     for one in (sampler, getattr(sampler, "sampler", None)):
         if one is not None and hasattr(one, "set_epoch"):
             one.set_epoch(epoch)
+
+
+def has_rank(sampler: Any) -> bool:
+    """Return whether the attributes of ``sampler`` name a share, even if that is the only one."""
+    try:
+        return any(_numbers(sampler, _RANKS))
+    except Exception:  # a property may ask a process group that does not exist yet
+        return False
+
+
+def batches_of(items: list[Any], size: int) -> list[list[Any]]:
+    return [items[at : at + size] for at in range(0, len(items), size)]
 
 
 def has_length(sampler: Any) -> bool:

@@ -3,109 +3,245 @@
 from __future__ import annotations
 
 import copy
+import math
 import time
-from bisect import bisect_right
-from typing import Any
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final, NamedTuple
 
 from ftruntime.protocol.errors import ConfigError
 
+from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of
 from ._progress import Progress
-from ._sampler_shares import AllShares, has_length, set_epoch
+from ._sampler_shares import AllShares, batches_of, has_length, set_epoch
+from ._whole_batches import WholeBatches
 from .content import fingerprint, seeded
 from .shards import SHARDED
 
-_KEPT = 2  # epochs; streams that lag are still in the one before
+_KEPT: Final = 2  # epochs, whatever the job still needs: a step may span the last two
+
+
+class _Epoch(NamedTuple):
+    """Epoch ``number``, whose ``places`` begin at sample ``start`` of the job."""
+
+    number: int
+    start: int
+    places: list[Any]
+
+    @property
+    def end(self) -> int:
+        return self.start + len(self.places)
+
+
+@dataclass(eq=False)
+class _Cursor:
+    """A copy of the sampler that lists ``epoch`` next, which begins at sample ``start`` of the job."""
+
+    sampler: Any
+    epoch: int = 0
+    start: int = 0
+
+
+class Excerpt(NamedTuple):
+    """The epoch and the item of a few samples of a ``ReplayedOrder``, so that no worker lists the sampler."""
+
+    located: dict[int, tuple[int, Any]]
+    of_batches: bool
+
+    def locate(self, number: int) -> tuple[int, Any]:
+        return self.located.get(number, (0, None))
 
 
 class ReplayedOrder:
     """Gives random access to the order of a custom ``sampler``. Raises ConfigError if it cannot be replayed.
 
     It iterates copies of the sampler, an epoch at a time, with seeded global generators. Epochs may differ in
-    length.
+    length, and the sampler may carry state from one to the next. So it lists all earlier epochs too, unless
+    one of the ``marks`` shows that they do not matter.
 
-    of_batches:  whether ``sampler`` yields lists of indices. The ledger then counts each list as one sample
-    size:        the length of the first epoch
-    batch_sizes: the lengths of that epoch's lists
-    epoch_s:     the time that it took to list that epoch
+    of_batches:   whether ``sampler`` yields lists of indices. The ledger then counts each list as one sample
+    whole:        the layout that a new job has, or None if its batches may span epochs
+    size, name:   the length and the hash of the first epoch without any layout. They identify the order
+    places:       the length of that epoch in a new job
+    batch_sizes:  the lengths of that epoch's lists
+    epoch_s:      the time that it took to list that epoch
+    needed_from:  the epochs from this sample on stay in memory, since streams that lag are still in them
+    near:         a sample at most so far ahead is reached without a look at the marks
     """
 
-    def __init__(self, sampler: Any, dataset: Any, seed: int, of_batches: bool) -> None:
-        self._original = sampler
+    marks: EpochMarks | None = None
+    needed_from: float = math.inf
+
+    def __init__(
+        self, sampler: Any, dataset: Any, seed: int, of_batches: bool, whole: WholeBatches | None = None
+    ) -> None:
         own = sampler.original if isinstance(sampler, AllShares) else sampler
         self._kind = f"the sampler {type(own).__name__}"
         self._dataset = dataset
         self.seed = seed
         self.of_batches = of_batches
-        self._ends: list[int] = []  # of the epochs that were listed, as numbers of the job's sequence
-        self._epochs: dict[int, list[Any]] = {}
+        self.whole = whole
+        self._layout: WholeBatches | None = None
         if not has_length(own):
             raise self._refusal("has no length")
-        self._rewind()
+        self._unused = self._copy(sampler)  # the script may go on to call its own sampler's set_epoch
+        self._cursors = [cursor := _Cursor(self._copy(self._unused))]
         began_s = time.monotonic()
-        first = self._epoch(0)
+        listing = self._listing(cursor)
         self.epoch_s = time.monotonic() - began_s
-        self._first = fingerprint(first)
-        self.size = self._ends[0]
+        self._epochs = [first := self._advance(cursor, listing)]
+        self._first = fingerprint(first.places)
+        self.size = self.near = first.end
+        self.places = self.size if whole is None else whole.batch * len(self._batches(listing, whole))
         self.name = f"{type(own).__name__} {self._first}"
-        self.batch_sizes = [len(batch) for batch in self._epoch(0) if batch] if of_batches else []
+        self.batch_sizes = [len(batch) for batch in first.places if batch] if of_batches else []
 
     def check_repeats(self) -> None:
         """List the first epoch again, and raise ConfigError if its order differs."""
-        self._rewind()
-        if fingerprint(self._epoch(0)) != self._first:
+        if fingerprint(self._next(_Cursor(self._copy(self._unused))).places) != self._first:
             raise self._refusal("gives another order each time, although the global generators are seeded")
+
+    def set_layout(self, layout: WholeBatches | None) -> None:
+        if layout != self._layout:
+            self._layout, self._cursors, self._epochs = layout, [], []
+
+    def total(self, epochs: int, trained: int = 0) -> int:
+        """Return the length of the first ``epochs`` epochs. It lists them all, unless a mark among the
+        ``trained`` samples is confirmed."""
+        mark = self.marks.before(trained, epochs) if self.marks is not None and trained else None
+        cursor, progress = (mark and self._after(mark)) or _Cursor(self._copy(self._unused)), Progress()
+        while cursor.epoch < epochs:
+            progress.report(f"counting the samples of {self._kind}: epoch {cursor.epoch} of {epochs}")
+            self._next(cursor)
+        return cursor.start
+
+    def epoch_of(self, number: int) -> int:
+        return self._epoch_at(number).number
+
+    def end_of_epoch_at(self, number: int) -> int:
+        return self._epoch_at(number).end
+
+    def locate(self, number: int) -> tuple[int, Any]:
+        """Return the epoch of the job's sample ``number``, and what the sampler yields for that sample: a
+        dataset index, a list of indices, or None for an empty place."""
+        epoch = self._epoch_at(number)
+        return epoch.number, epoch.places[number - epoch.start]
+
+    def excerpt(self, numbers: Iterable[int]) -> Excerpt:
+        return Excerpt({number: self.locate(number) for number in numbers}, self.of_batches)
+
+    def seek(self, first: int, last: int) -> Iterator[None]:
+        """List the epochs of the job's samples ``first`` to ``last``, and yield after each on the way."""
+        while first <= last:
+            yield from self._reach(first)
+            first = self._epoch_at(first).end
+
+    def _epoch_at(self, number: int) -> _Epoch:
+        while (epoch := self._kept_at(number)) is None:
+            for _ in self._reach(number):
+                pass
+        return epoch
+
+    def _kept_at(self, number: int) -> _Epoch | None:
+        return next((one for one in reversed(self._epochs) if one.start <= number < one.end), None)
+
+    def _reach(self, number: int) -> Iterator[None]:
+        if self._kept_at(number) is not None:
+            return
+        behind = [cursor for cursor in self._cursors if cursor.start <= number]
+        cursor = max(behind, key=lambda one: one.start, default=None) or _Cursor(self._copy(self._unused))
+        if number > cursor.start + self.near and self.marks is not None:
+            if (mark := self.marks.before(number)) is not None and mark.epoch > cursor.epoch:
+                cursor = self._after(mark) or cursor
+                yield
+        # A look at an earlier epoch must not cost the place in the present one.
+        others = [one for one in self._cursors if one is not cursor and one.start > number]
+        furthest = sorted(others, key=lambda one: one.start)[-1:]
+        progress = Progress()
+        while cursor.start <= number:
+            progress.report(f"seeking in {self._kind}: epoch {cursor.epoch}, item {cursor.start} of {number}")
+            self._cursors = furthest  # if the sampler raises, its state is unknown
+            epoch = self._next(cursor)
+            self._keep(epoch)
+            if epoch.number and epoch.end > self.needed_from and self.marks and self.marks.writes:
+                if (mark := self._mark(cursor, epoch)) is not None:
+                    self.marks.save(mark)
+            self._cursors = [*furthest, cursor]
+            yield
+        self._cursors = [*furthest, cursor]
+
+    def _after(self, mark: EpochMark) -> _Cursor | None:
+        """List the epoch of ``mark`` directly. Return the cursor after it, if the mark is confirmed."""
+        cursor = _Cursor(self._copy(self._unused), mark.epoch, mark.start)
+        with suppress(Exception):  # the script's code may raise anything if it misses an epoch
+            epoch = self._next(cursor)
+            if self._mark(cursor, epoch) == mark:
+                self._keep(epoch)
+                return cursor
+        return None
+
+    def _mark(self, cursor: _Cursor, epoch: _Epoch) -> EpochMark | None:
+        """Attributes that no epoch has changed are left out, since they may differ between processes."""
+        try:
+            now = attribute_hashes(cursor.sampler, self._dataset)
+            changed = sorted(now.items() - self._unused_hashes.items())
+            order = hash_of(epoch.places, self._dataset)
+        except Exception:  # pickling may raise anything, and a restart then lists the earlier epochs
+            return None
+        return EpochMark(epoch.number, epoch.start, fingerprint([order, changed]))
+
+    @cached_property
+    def _unused_hashes(self) -> dict[str, str]:
+        return attribute_hashes(self._copy(self._unused), self._dataset)
+
+    def _keep(self, epoch: _Epoch) -> None:
+        epochs = [one for one in self._epochs if one.number != epoch.number] + [epoch]
+        self._epochs = [one for one in epochs[:-_KEPT] if one.end > self.needed_from] + epochs[-_KEPT:]
+
+    def _next(self, cursor: _Cursor) -> _Epoch:
+        return self._advance(cursor, self._listing(cursor))
+
+    def _listing(self, cursor: _Cursor) -> list[Any]:
+        """Return what the sampler yields in the cursor's epoch, or of ``AllShares`` its microbatches."""
+        sampler = cursor.sampler
+        set_epoch(sampler, cursor.epoch)
+        with seeded(self.seed, cursor.epoch):
+            if isinstance(sampler, AllShares):
+                return sampler.microbatches()
+            return [list(map(int, item)) if self.of_batches else item for item in sampler]
+
+    def _advance(self, cursor: _Cursor, listing: list[Any]) -> _Epoch:
+        """Move ``cursor`` past the epoch that has ``listing``, and return that epoch."""
+        layout = self._layout
+        if not listing:
+            raise self._refusal(f"is empty in epoch {cursor.epoch}")
+        if layout is None or cursor.start < layout.first:
+            places = self._unused.joined(listing) if isinstance(self._unused, AllShares) else listing
+        elif batches := self._batches(listing, layout):
+            places = layout.places(batches, cursor.start)
+        else:
+            raise ConfigError(
+                f"drop_last leaves no batch of {self._kind} in epoch {cursor.epoch}: lower batch_size "
+                f"{layout.batch}"
+            )
+        epoch = _Epoch(cursor.epoch, cursor.start, places)
+        cursor.epoch, cursor.start = epoch.number + 1, epoch.end
+        return epoch
+
+    def _batches(self, listing: list[Any], layout: WholeBatches) -> list[list[Any]]:
+        if isinstance(self._unused, AllShares):
+            return self._unused.each_row_once(layout.kept(listing))
+        return layout.kept(batches_of(listing, layout.batch))
+
+    def _copy(self, sampler: Any) -> Any:
+        try:
+            return copy.deepcopy(sampler, {id(self._dataset): self._dataset})
+        except TypeError:
+            raise self._refusal("cannot be copied") from None
 
     def _refusal(self, reason: str) -> ConfigError:
         return ConfigError(
             f"{self._kind} {reason}, so another replica cannot continue it: change that, or give {SHARDED}"
         )
-
-    def _rewind(self) -> None:
-        try:
-            self._sampler = copy.deepcopy(self._original, {id(self._dataset): self._dataset})
-        except TypeError:
-            raise self._refusal("cannot be copied") from None
-        self._next = 0
-        self._epochs.clear()
-
-    def _epoch(self, epoch: int) -> list[Any]:
-        """Return what the sampler yields in ``epoch``. All earlier epochs are iterated first, because the
-        sampler may carry state from one to the next."""
-        if epoch < self._next and epoch not in self._epochs:
-            self._rewind()
-        while self._next <= epoch:
-            set_epoch(self._sampler, self._next)
-            with seeded(self.seed, self._next):
-                items = [list(map(int, item)) if self.of_batches else item for item in self._sampler]
-            if not items:
-                raise self._refusal(f"is empty in epoch {self._next}")
-            if self._next == len(self._ends):
-                self._ends.append(self.total(self._next) + len(items))
-            self._epochs[self._next] = items
-            self._epochs.pop(self._next - _KEPT, None)
-            self._next += 1
-        return self._epochs[epoch]
-
-    def total(self, epochs: int) -> int:
-        """Return the length of the first ``epochs`` epochs."""
-        if epochs > len(self._ends):
-            progress = Progress()
-            for epoch in range(len(self._ends), epochs):
-                progress.report(f"counting the samples of {self._kind}: epoch {epoch} of {epochs}")
-                self._epoch(epoch)
-            self._epoch(0)  # where the job begins, so that not every worker lists it
-        return self._ends[epochs - 1] if epochs else 0
-
-    def epoch_of(self, number: int) -> int:
-        if number >= self._ends[-1]:
-            progress = Progress()
-            while number >= self._ends[-1]:
-                progress.report(f"seeking in {self._kind}: item {self._ends[-1]} of {number}")
-                self._epoch(len(self._ends))
-        return bisect_right(self._ends, number)
-
-    def locate(self, number: int) -> tuple[int, Any]:
-        """Return the epoch of the job's sample ``number``, and what the sampler yields for that sample: a
-        dataset index, or a list of indices."""
-        epoch = self.epoch_of(number)
-        return epoch, self._epoch(epoch)[number - self.total(epoch)]

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch.distributed as dist
 from msgspec.structs import replace
@@ -17,12 +17,14 @@ from ftruntime.data.sampler import batch_starts
 from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.ledger import SampleRange
+from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import first_given, of_first_rank
 
 from .content import fingerprint
 from .ramp import Ramp
+
+OF_SAMPLER: Final = "sampler: "  # begins the names of the constants that a job's earlier runs may lack
 
 
 class Batch(NamedTuple):
@@ -61,6 +63,10 @@ class FeedState:
 
     holds_settings = False  # the script does not choose these, so a difference is no edit
     earlier: dict[str, int] | None = None  # what the job has noted of them, unless it is new
+    begins_run = False  # whether the process begins a run, and so may add constants
+    needed: frozenset[str] = frozenset()  # a stopped job that lacks these constants begins a new run
+    folder: Path | None = None  # where the job that the process continues has the files of its feed
+    saved_ledger: Ledger = ()  # of that job's newest checkpoint
 
     def __init__(self, *names: str) -> None:
         self.values = dict.fromkeys(names, 0)
@@ -70,7 +76,7 @@ class FeedState:
         return dict(self.values)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if not self.values.keys() <= state.keys():
+        if any(name not in state and not name.startswith(OF_SAMPLER) for name in self.values):
             raise ConfigError("the checkpoint was trained on another kind of data: give the same kind")
         self.values = dict(state)
 
@@ -87,6 +93,8 @@ class Feed(ABC):
     part:   this rank's data-parallel index, which is set before ``configure``
     bucket: a prefix in an object store, for what hosts without a shared folder must know of each other
 
+    ``seed_advice`` is a sentence for the error about data that differs between starts or replicas, or "".
+
     ``takes_fillers`` says whether the loop can be given filler batches (``Batch``). It is false if the loop
     usually reports one loss for several microbatches, from which it could not exclude a filler.
     """
@@ -96,6 +104,7 @@ class Feed(ABC):
     until = 0
     maker: object = None
     takes_fillers = True
+    seed_advice = ""
     part = 0
     bucket: Path | None = None
 
@@ -139,6 +148,10 @@ class Feed(ABC):
         """Return the ledger's positions that this rank's ``batches`` of ``ranges`` use up, as (stream, start,
         count), for the journal. Positions without a sample, as after the data's end, count too."""
         return [(*first, self.batch) for first in islice(self._microbatches(ranges), len(batches))]
+
+    def warm_up_ledger(self, origin: Ledger) -> Ledger:
+        """Return the position of the warm-up's samples in a run that begins at ``origin``."""
+        return origin
 
     def settings(self) -> dict[str, object]:
         """Return the data's settings that may change when a stopped job resumes, by name."""

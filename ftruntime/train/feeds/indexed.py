@@ -6,6 +6,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import chain, groupby
 from pathlib import Path
 from typing import Any
@@ -16,23 +17,25 @@ from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorD
 from ftruntime.data.order import Striping, random_bits
 from ftruntime.observe import say
 from ftruntime.protocol._job_seeds import JobSeeds
-from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import Ledger, SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
+from ._epoch_marks import EpochMarks
 from ._sampler_shares import REMEDY, confirmed
+from ._whole_batches import KEYS, WholeBatches
 from .agreement import Agreement
 from .content import attributes_of, fingerprint, reseed, sampled, seeded
-from .custom_sampler import ReplayedOrder
+from .custom_sampler import Excerpt, ReplayedOrder
 from .damage import Damage, DamageLimit, SampleError, read_or_damage
-from .feed import Batch, Feed, FeedState, Share, runs_of, with_identity
+from .feed import OF_SAMPLER, Batch, Feed, FeedState, Share, runs_of, with_identity
 from .mixture import HISTORY, Mixture, continue_mixture
 from .prefetch import Prefetcher
 from .ramp import Ramp
 from .repeated import sample_in, slots_for
-from .samplers import Order, _generator_of, _shares_of, order_of
+from .samplers import Order, _generator_of, _shares_of, order_of, seed_advice
 
 Numbers = tuple[int, ...]  # the samples of one batch, by their places in the job's sequence
 _PROBES = 8
@@ -41,6 +44,17 @@ _BATCH_ATTEMPTS = 4
 _QUICK_COUNT_S = 1.0
 _SAMPLED = 64  # items of a dataset that identify it
 _GOLDEN = (5**0.5 - 1) / 2  # its first multiples are spread evenly, however few are taken
+_NEAR_STEPS = 4  # by which a replica's place in a custom sampler may move, on top of an epoch, without a seek
+_FILLER_SAMPLES = 1024  # of a custom sampler that are tried for a filler, on top of a batch
+_EARLY_WARM_UP = OF_SAMPLER + "early warm-up"
+
+
+@dataclass(frozen=True)
+class _Request:
+    """Asks for the batch of the samples ``numbers``. Those of a custom sampler come with their indices."""
+
+    numbers: Numbers
+    excerpt: Excerpt | None = field(default=None, compare=False)
 
 
 class IndexedFeed(Feed):
@@ -49,6 +63,7 @@ class IndexedFeed(Feed):
 
     state: FeedState
     repeats = 1
+    has_one_reader = True  # for the ``Seeker``: one listing of a custom sampler serves all streams
     reuses_count = False  # whether an earlier start has counted the epochs
     _may_differ = False  # between replicas, so that no samples are compared
     _is_repeatable = True  # whether the global generators decide all that a sample draws
@@ -56,6 +71,7 @@ class IndexedFeed(Feed):
     def __init__(self, loader: DataLoader[Any], batch: int, epochs: int | None, max_damaged: int) -> None:
         self._loader = loader
         self.maker = loader.dataset
+        self.seed_advice = seed_advice(loader)
         self._limit = DamageLimit(max_damaged)
         self._shares = _shares_of(loader)
         self._order = order_of(loader, shares=self._shares)
@@ -68,7 +84,10 @@ class IndexedFeed(Feed):
         if not self._order.size:
             raise ConfigError(f"the data ({type(loader.dataset).__name__}) has no samples: give at least one")
         self.state = FeedState("block", "order", "total")
+        if self._shares is not None and isinstance(self._order, ReplayedOrder) and self._order.whole:
+            self.state.needed = frozenset(KEYS)
         self._prefetcher: Prefetcher | None = None
+        self._span: tuple[int, int] | None = None  # the samples that were last needed
         self._epoch: int | None = None  # of the last step
         self._newest_epoch = 0
         self._attributes = ""  # of the dataset, when the workers started
@@ -90,6 +109,7 @@ class IndexedFeed(Feed):
         """Take the sampler as it is, unless the ranks confirm its shares. All ranks call it together."""
         if isinstance(self._order, ReplayedOrder) and confirmed(self._shares) is not self._shares:
             self._shares = None
+            self.state.needed = frozenset()
             self._order = order_of(self._loader)
             self.epoch_size = self._order.size
             self.check_order()
@@ -107,14 +127,23 @@ class IndexedFeed(Feed):
         if not epochs:
             return
         key = f"{epochs} epochs of {order.name}, seed {order.seed}"
+        if (layout := WholeBatches.stored_in(self.state.values)) is not None:
+            key += f", whole batches from {layout.first}"
         self.reuses_count = key in self.state.counted
-        total = self.state.counted.get(key) or order.total(epochs)
+        total = self.state.counted.get(key) or self._count()
         self.state.counted = {key: total} if isinstance(order, ReplayedOrder) else {}
         dropped = total % self.batch if getattr(self._loader.batch_sampler, "drop_last", False) else 0
         if dropped == total:
             raise ConfigError(f"drop_last leaves none of {total} samples: lower batch_size {self.batch}")
         self._total = total - dropped
         self._last_epoch = max(0, epochs - 1 - dropped // order.size)
+
+    def _count(self) -> int:
+        order, ledger = self._order, self.state.saved_ledger
+        if not (isinstance(order, ReplayedOrder) and ledger):
+            return order.total(self._epochs)
+        order.marks = self._marks(order, self.state.folder, writes=False)
+        return order.total(self._epochs, self._sample_at(self._last_slot(ledger)))
 
     def recount_if_quick(self) -> None:
         """Drop the stored count if that costs little. All ranks call it together, before ``configure``."""
@@ -126,16 +155,24 @@ class IndexedFeed(Feed):
         """Return whether the epochs up to ``ledger`` contradict the stored count. No later one is listed."""
         if not self.reuses_count:
             return False
+        order = self._order
+        assert isinstance(order, ReplayedOrder), "only a custom sampler has a stored count"
         (counted,) = self.state.counted.values()
-        last = max((self._striping.number(s, at - 1) for s, at in enumerate(ledger) if at), default=0)
-        if self.repeats > 1:
-            last = sample_in(last, self._global_batch, self.repeats)
-        elif self._ramp is not None:
-            last = self._ramp.samples_before(last)
+        last = self._sample_at(self._last_slot(ledger))
         is_at_end = last + 1 >= self._total
-        if self._order.epoch_of(counted - 1 if is_at_end else last) + 1 < self._epochs:
+        number = counted - 1 if is_at_end else last
+        if (epochs := order.epoch_of(number) + 1) < self._epochs:
             return is_at_end
-        return self._order.total(self._epochs) != counted
+        return epochs > self._epochs or order.end_of_epoch_at(number) != counted
+
+    def _last_slot(self, ledger: Ledger) -> int:
+        return max((self._striping.number(s, at - 1) for s, at in enumerate(ledger) if at), default=0)
+
+    def _sample_at(self, slot: int) -> int:
+        """Return the number of the sample at a place of the ledger, or of the next one if that is empty."""
+        if self.repeats > 1:
+            return sample_in(slot, self._global_batch, self.repeats)
+        return slot if self._ramp is None else self._ramp.samples_before(slot)
 
     def settings(self) -> dict[str, object]:
         dataset = self._loader.dataset
@@ -151,20 +188,17 @@ class IndexedFeed(Feed):
         """Decide how samples are divided among the data streams (the striping), and where the data ends. A
         job that starts from a checkpoint keeps the checkpoint's striping, whatever its own batch size."""
         config = super().configure(config, ranks)
-        self._find_end()
         order = self._order
         saved = self.state.values
         content = fingerprint(_probe(self._loader.dataset))
         data = identity = f"{order.size} samples (content {content}, {order.name}, seed {order.seed})"
         self._global_batch = config.replicas * config.samples_per_step
-        slots = slots_for(self._total, self._global_batch, self.repeats)
         if self.repeats > 1:
             self._check_repeats(config)
             identity += f", batches of {self._global_batch} repeated {self.repeats} times"
         if self._ramp is not None:
             self._ramp.replicas = config.replicas
             self._ramp.microbatch = self.batch * ranks
-            slots = self._ramp.slots_for(self._total)
             identity += f", ramp {self._ramp.stages} of {config.replicas} x {self._ramp.microbatch}"
         self._striping = Striping(config.stream_count, saved["block"] or config.samples_per_step)
         if (self._ramp is not None or self.repeats > 1) and self._striping.block != config.samples_per_step:
@@ -172,6 +206,11 @@ class IndexedFeed(Feed):
         if self._continue_mixture(config, identity):
             identity = identity.replace(data, f"samples of a Mixture ({saved[HISTORY]:x})")
         order_id = _id_of(identity)
+        self._lay_out(config.origin, order_id)
+        self._find_end()
+        slots = slots_for(self._total, self._global_batch, self.repeats)
+        if self._ramp is not None:
+            slots = self._ramp.slots_for(self._total)
         if config.origin.ledger and saved["order"] != order_id:
             self._check_other_data(config, identity, slots)
         elif saved["total"] and (not self._total or slots > saved["total"]):
@@ -182,6 +221,38 @@ class IndexedFeed(Feed):
         if self._total:
             config = replace(config, stream_ends=self._striping.ends(slots))
         return with_identity(config, identity, REMEDY if isinstance(order, ReplayedOrder) else "")
+
+    def _lay_out(self, origin: Origin, order_id: int) -> None:
+        """Choose the constants of a custom sampler, which all processes of a run must share."""
+        order, state = self._order, self.state
+        saved = state.values
+        stored = dict(saved) if origin.ledger or saved["order"] else state.earlier
+        if state.begins_run and state.earlier is None and saved["order"] not in (0, order_id):
+            stored = None  # a branch with other data
+        for key in [key for key in saved if key.startswith(OF_SAMPLER)]:
+            del saved[key]
+        if not isinstance(order, ReplayedOrder):
+            return
+        layout = order.whole if stored is None else WholeBatches.stored_in(stored)
+        if layout is None and order.whole is not None and state.needed and state.begins_run:
+            layout = order.whole._replace(first=self._samples_dealt(origin))
+        order.set_layout(layout)
+        saved.update(layout.as_values() if layout else {})
+        is_late = state.begins_run and self._samples_dealt(origin) > 2 * order.size
+        if is_late or (not state.begins_run and _EARLY_WARM_UP in (stored or {})):
+            saved[_EARLY_WARM_UP] = 1
+
+    def _samples_dealt(self, origin: Origin) -> int:
+        """Return the number from which on no sample has been trained or marked to be skipped."""
+        slots = [self._striping.number(one.stream, one.start + one.count - 1) for one in origin.skips]
+        slots += [self._last_slot(origin.ledger)] if any(origin.ledger) else []
+        end = self._sample_at(max(slots)) + 1 if slots else 0
+        return end + -end % self._global_batch if self.repeats > 1 else end
+
+    def warm_up_ledger(self, origin: Ledger) -> Ledger:
+        """A run that begins in a late epoch warms up on the first, since it cannot seek before it joins:
+        the launcher would take that for a hang."""
+        return (0,) * len(origin) if _EARLY_WARM_UP in self.state.values else origin
 
     def _continue_mixture(self, config: JobConfig, identity: str) -> bool:
         """Let each part of a ``Mixture`` continue where it was, and return whether the data can do that.
@@ -254,9 +325,14 @@ class IndexedFeed(Feed):
         max_damaged = self._limit.max_damaged
         sharers, uneven = divmod(config.ranks_per_replica, share.ranks)
         self._agreement = Agreement(share.part, 0 if uneven else sharers, max_damaged > 0) if shared else None
-        reader = _Reader(
-            self._loader, self._order, self._seed, self.batch, max_damaged, self._last_epoch, shared
-        )
+        order = self._order
+        if isinstance(order, ReplayedOrder):
+            self._margin = _NEAR_STEPS * config.replicas * config.samples_per_step
+            order.near = order.size + self._margin
+            order.marks = self._marks(order, checkpoints, writes=share.part == 0)
+        fillers = range(min(self.batch + min(max_damaged, _FILLER_SAMPLES), max(order.size, self.batch)))
+        first = order.excerpt(fillers) if isinstance(order, ReplayedOrder) else order
+        reader = _Reader(self._loader, first, self._seed, self.batch, max_damaged, self._last_epoch, shared)
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
         self._prefetcher = Prefetcher(reader, self._loader, depth, self._worker_seed(config))
@@ -265,6 +341,49 @@ class IndexedFeed(Feed):
                 f"a sample of {type(self.maker).__name__} differs at each read: if it has a generator "
                 "that is seeded by the rank, all replicas draw the same numbers, so use a global generator"
             )
+
+    def _marks(self, order: ReplayedOrder, checkpoints: Path | None, writes: bool) -> EpochMarks:
+        name = fingerprint([order.name, order.seed, WholeBatches.stored_in(self.state.values)])
+        folder, bucket = (place and place / "samplers" / name for place in (checkpoints, self.bucket))
+        return EpochMarks(folder, bucket, writes)
+
+    @property
+    def seeks(self) -> bool:
+        """Whether a restart may take long to reach its samples, and so needs a ``Seeker``."""
+        return isinstance(self._order, ReplayedOrder)
+
+    def own_ranges(self, ledger: Ledger) -> list[SampleRange]:
+        return []
+
+    def is_near(self, ranges: Sequence[SampleRange], ledger: Ledger | None) -> bool:
+        """Return whether ``ranges`` can be read without a seek. All ranks of a replica get one answer."""
+        if self._span is None:
+            return False
+        first, last = self._needed(ranges, ledger)
+        return (
+            self._span[0] - self._margin <= first and last <= self._span[1] + self._order.size + self._margin
+        )
+
+    def seek(self, ranges: Sequence[SampleRange], ledger: Ledger | None) -> Iterator[None]:
+        """List the custom sampler up to ``ranges``, and yield after each epoch on the way."""
+        assert isinstance(self._order, ReplayedOrder)
+        self._span = None  # the ranks may give up this seek at different places
+        first, last = self._needed(ranges, ledger)
+        if ledger is not None:
+            self._order.needed_from = first - self._margin
+        yield from self._order.seek(first, last)
+
+    def _needed(self, ranges: Sequence[SampleRange], ledger: Ledger | None) -> tuple[int, int]:
+        """Return the first and the last sample that a step at ``ledger`` may need, or else ``ranges``."""
+        slots = [
+            self._striping.number(r.stream, at) for r in ranges for at in (r.start, r.start + r.count - 1)
+        ]
+        if ledger is not None:
+            oldest = min(self._striping.number(stream, at) for stream, at in enumerate(ledger))
+            slots += [oldest, max(oldest, self._last_slot(ledger))]
+        numbers = [self._sample_at(slot) for slot in slots] or [0]
+        end = self._total - 1 if self._total else max(numbers)
+        return min(*numbers, end), min(max(numbers), end)
 
     def _worker_seed(self, config: JobConfig) -> int:
         """Return another seed for each share if the dataset or the collator may have its own generator,
@@ -277,6 +396,9 @@ class IndexedFeed(Feed):
         """Return this rank's batches. An unreadable sample counts towards ``max_damaged`` when its batch is
         needed, and not when it is prefetched."""
         self._read_again = None
+        if plan is not None and isinstance(self._order, ReplayedOrder):
+            self._span = self._needed(ranges, plan.base.ledger)
+            self._order.needed_from = self._span[0] - self._margin
         first = next(chain.from_iterable(self._numbers(ranges)), None)
         if plan is not None and first is not None and self._order.epoch_of(first) != self._epoch:
             return self._begin_epoch(self._order.epoch_of(first), ranges, plan)
@@ -286,8 +408,6 @@ class IndexedFeed(Feed):
         """Return the first batches of an epoch from new workers, as a plain loop would. The loop's body
         learns the epoch from these batches, so it may yet change the dataset before it takes them."""
         is_next = self._epoch is not None and epoch > self._newest_epoch  # lagging streams go back and forth
-        # New workers inherit this process's place in a custom sampler, and need not seek it again.
-        has_sought = self._epoch is None and epoch > 0 and isinstance(self._order, ReplayedOrder)
         self._epoch, self._newest_epoch = epoch, max(epoch, self._newest_epoch)
         if self._loader.persistent_workers:
             return self.batches(ranges, plan)
@@ -300,7 +420,7 @@ class IndexedFeed(Feed):
             batches[: len(fresh)] = fresh
             self._attributes = self._present_attributes()
 
-        read(is_next or has_sought or self._attributes != self._present_attributes())
+        read(is_next or self._attributes != self._present_attributes())
         self._read_again = read
         return batches
 
@@ -327,7 +447,7 @@ class IndexedFeed(Feed):
         wanted = list(self._numbers(ranges)) or [()] * (
             self._ramp is not None
         )  # a filler, if all slots are empty
-        results = self._prefetcher.get(wanted, self._numbers(self._upcoming(plan)))
+        results = self._prefetcher.get(list(map(self._request, wanted)), self._forecast(plan))
         for batch, damages in results:
             skip(damages)
             if batch is None:
@@ -340,6 +460,18 @@ class IndexedFeed(Feed):
         if self._agreement is not None:
             self._agreement.check(batches)
         return batches
+
+    def _request(self, numbers: Numbers) -> _Request:
+        order = self._order
+        return _Request(numbers, order.excerpt(numbers) if isinstance(order, ReplayedOrder) else None)
+
+    def _forecast(self, plan: Plan | None) -> Iterator[_Request]:
+        for numbers in self._numbers(self._upcoming(plan)):
+            try:
+                request = self._request(numbers)
+            except Exception:  # the script may stop before the epoch in which its sampler raises
+                return
+            yield request
 
     def fed(self, ranges: Sequence[SampleRange], batches: Sequence[Batch]) -> list[tuple[int, int, int]]:
         """Derive the positions from the numbers that the reader has put into the batches, so that a wrong
@@ -383,7 +515,9 @@ class IndexedFeed(Feed):
                 reseed(self._order.seed, number)
                 with suppress(Exception):
                     index = located[0] if self._order.of_batches else located
-                    found[f"sample {number} of the first epoch"] = fingerprint(self._loader.dataset[index])
+                    if index is not None:
+                        sample = self._loader.dataset[index]
+                        found[f"sample {number} of the first epoch"] = fingerprint(sample)
         return found
 
     def close(self) -> None:
@@ -411,7 +545,7 @@ class _Sampler(Dataset[Any]):
     def __getitem__(self, batch: Numbers) -> dict[str, str]:
         """Hash the collated ``batch``, or if that is empty, samples from all over the epoch."""
         if batch:
-            return sampled(lambda name: self._batches[batch][0], ["the batch"])
+            return sampled(lambda name: self._batches[_Request(batch)][0], ["the batch"])
         if isinstance(self._dataset, Mixture):  # by part, so that the hashes outlast a change of weights
             parts = self._dataset.datasets
             shares = [at * _GOLDEN % 1 for at in range(-(-_SAMPLED // len(parts)))]
@@ -435,7 +569,7 @@ class _Reader(Dataset[Any]):
     def __init__(
         self,
         loader: DataLoader[Any],
-        order: Order | ReplayedOrder,
+        order: Order | ReplayedOrder | Excerpt,
         seed: int,
         batch: int,
         max_damaged: int,
@@ -454,7 +588,7 @@ class _Reader(Dataset[Any]):
         self._shared = shared
         self._recovered = False  # a read of the present batch failed and then succeeded
 
-    def __getitem__(self, numbers: Numbers) -> tuple[Batch | None, list[Damage]]:
+    def __getitem__(self, request: _Request) -> tuple[Batch | None, list[Damage]]:
         """Return a batch and its unreadable samples.
 
         If other ranks read the same batch, and a sample could be read only on a retry, the whole batch is
@@ -462,26 +596,28 @@ class _Reader(Dataset[Any]):
         """
         for _ in range(_BATCH_ATTEMPTS):
             self._recovered = False
-            result = self._collated(numbers)
+            result = self._collated(request.numbers, request.excerpt or self._order)
             if not (self._shared and self._recovered):
                 return result
         raise SampleError(f"reads of one batch failed in {_BATCH_ATTEMPTS} attempts: check the storage")
 
-    def _collated(self, numbers: Numbers) -> tuple[Batch | None, list[Damage]]:
+    def _collated(
+        self, numbers: Numbers, order: Order | ReplayedOrder | Excerpt
+    ) -> tuple[Batch | None, list[Damage]]:
         with seeded(self._seed, *numbers[:1]):
-            results = list(self._read(numbers))
+            results = list(self._read(numbers, order))
             damages = [result for result in results if isinstance(result, Damage)]
             readable = [result for result in results if not isinstance(result, Damage)]
             samples = readable or self._filler()
             if not samples:
                 return None, damages
             content = self._collate(samples if self._batched else samples[0])
-        epoch = self._order.epoch_of(numbers[0]) if numbers else self._last_epoch
+        epoch = order.locate(numbers[0])[0] if numbers else self._last_epoch
         damaged = tuple(damage.sample for damage in damages)
         return Batch(content, len(readable), epoch, damaged, numbers=numbers), damages
 
-    def _read(self, numbers: Numbers) -> Iterator[Any]:
-        for epoch, located in groupby(map(self._order.locate, numbers), key=lambda pair: pair[0]):
+    def _read(self, numbers: Numbers, order: Order | ReplayedOrder | Excerpt) -> Iterator[Any]:
+        for epoch, located in groupby(map(order.locate, numbers), key=lambda pair: pair[0]):
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
                 self._dataset.set_epoch(epoch)
             self._epoch = epoch
@@ -519,7 +655,9 @@ class _Reader(Dataset[Any]):
         samples of the usual shape, so that the loss is finite."""
         samples: list[Any] = []
         for number in range(self._batch + self._max_damaged):
-            samples += [result for result in self._read((number,)) if not isinstance(result, Damage)]
+            samples += [
+                result for result in self._read((number,), self._order) if not isinstance(result, Damage)
+            ]
             if len(samples) >= self._batch:
                 break
         return samples

@@ -58,6 +58,7 @@ class IteratedFeed(Feed):
     and ``name`` is for messages."""
 
     state: FeedState
+    seeks = True
 
     def __init__(
         self,

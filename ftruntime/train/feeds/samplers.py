@@ -12,7 +12,8 @@ import torch
 from ftruntime.data.order import random_bits, shuffled
 from ftruntime.protocol.errors import ConfigError
 
-from ._sampler_shares import AllShares, all_shares
+from ._sampler_shares import AllShares, all_shares, has_rank
+from ._whole_batches import WholeBatches
 from .content import fingerprint
 from .custom_sampler import ReplayedOrder
 
@@ -91,7 +92,26 @@ def order_of(loader: Any, seed: int = 0, shares: AllShares | None = None) -> Ord
             return Order(name, len(sampler), seed, _Weighted(sampler))
     if isinstance(sampler, list | tuple | range):
         return _listed(sampler, seed, shuffle=False)
-    return ReplayedOrder(sampler if shares is None else shares, loader.dataset, seed, of_batches=False)
+    whole = None
+    if batches is not None and batches.batch_size > 1 and has_rank(sampler):
+        whole = WholeBatches(0, batches.batch_size, bool(batches.drop_last))
+    return ReplayedOrder(sampler if shares is None else shares, loader.dataset, seed, False, whole)
+
+
+def seed_advice(loader: Any) -> str:
+    """Return a sentence for an error about another order, if the script chooses the seed of that order."""
+    batches = loader.batch_sampler
+    sampler = loader.sampler if batches is None else batches
+    if _library_class(sampler) == "BatchSampler":
+        sampler = sampler.sampler
+    name = type(sampler).__name__
+    if hasattr(sampler, "sampler"):
+        name += f" or its {type(sampler.sampler).__name__}"
+    if _library_class(sampler) and _generator_of(loader) is not None:
+        return f"If the generator of the sampler {name} gets a new seed at each start, give it a fixed seed. "
+    if _library_class(sampler) and not hasattr(sampler, "seed"):
+        return ""
+    return f"If the sampler {name} gets a new seed at each start, give it a fixed seed. "
 
 
 def _library_class(sampler: object) -> str:

@@ -1,4 +1,4 @@
-"""Moves a replica's iterable data to the samples that it is to train, without holding up a round.
+"""Moves a replica's iterable data or custom sampler to its next samples, without holding up a round.
 
 A seek that takes longer than ``PATIENCE_S`` pauses the replica, as ``job.pause()`` does: no timeout ends it,
 and the other replicas train on. They wait only if a constant batch would make them seek too, or if this
@@ -11,8 +11,9 @@ import enum
 import math
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
 import psutil
@@ -23,6 +24,7 @@ from ftruntime.limits import hang_seconds
 from ftruntime.observe import inform
 from ftruntime.protocol.events import Reading
 from ftruntime.protocol.head import Head
+from ftruntime.train.feeds.indexed import IndexedFeed
 from ftruntime.train.feeds.iterated import IteratedFeed
 from ftruntime.train.model.replica_collectives import largest, of_first_rank
 
@@ -40,11 +42,12 @@ class _Progress(enum.IntEnum):
 
 
 class Seeker:
-    """Seeks in ``feed`` for the work of ``driver``. All ranks of a replica use it together."""
+    """Seeks in ``feed`` for the work of a process's ``drivers``. All ranks of a replica use it together."""
 
-    def __init__(self, feed: IteratedFeed, driver: Driver) -> None:
+    def __init__(self, feed: IteratedFeed | IndexedFeed, drivers: Sequence[Driver]) -> None:
         self._feed = feed
-        self._driver = driver
+        self._drivers = drivers  # several in a replica that has lost GPUs
+        self._driver = driver = drivers[0]
         self._is_needed = driver.config.batch == "constant" and not feed.has_one_reader
         self._reading = Reading(None)
         self._pauses = 0
@@ -65,6 +68,7 @@ class Seeker:
                     self._run(self._feed.seek(work.ranges, ledger))
                 work.began_s = time.monotonic()  # it has not computed slowly
             if work.plan is not None and not (self._is_needed or self._feed.has_one_reader):
+                assert isinstance(self._feed, IteratedFeed)
                 arrived = self._feed.follow_lagging(work.plan).items()
                 self._report(tuple(stream for stream, has in arrived if not largest(not has)))
             yield work
@@ -73,7 +77,7 @@ class Seeker:
         """Follow the job's ledger for as long as the distance shrinks. No plan counts on the replica yet,
         since it is not ready before this thread takes the driver's first task."""
         while not self._driver.rank.member.me.incarnation:
-            self._driver.watchdog.note_progress()  # the driver limits the wait for the store
+            self._note_progress()  # the driver limits the wait for the store
             time.sleep(0.01)
         last_s, gains = math.inf, True
         with self._paused_if_slow():
@@ -90,17 +94,24 @@ class Seeker:
         return None if head is None or head.finished else head
 
     def _run(self, seek: Iterator[None], is_optional: bool = False) -> None:
-        watchdog = self._driver.watchdog
+        watchdogs = [driver.watchdog for driver in self._drivers]
         progress: int = _Progress.SEEKING
         while progress == _Progress.SEEKING:
             self._moved_s = time.monotonic()
             progress = int(any(time.monotonic() > self._moved_s + SLICE_S for _ in seek))
             if is_optional and self._driver.rank.leader is not None and self._head() is None:
                 progress = _Progress.NEEDLESS
-            was_paused, watchdog.paused = watchdog.paused, True  # a rank that hangs has its own watchdog
+            was_paused = watchdogs[0].paused
+            for watchdog in watchdogs:
+                watchdog.paused = True  # a rank that hangs has its own watchdog
             progress = largest(progress)
-            watchdog.paused = was_paused
-            watchdog.note_progress()
+            for watchdog in watchdogs:
+                watchdog.paused = was_paused
+            self._note_progress()
+
+    def _note_progress(self) -> None:
+        for driver in self._drivers:
+            driver.watchdog.note_progress()
 
     @contextmanager
     def _paused_if_slow(self) -> Iterator[None]:
@@ -122,8 +133,9 @@ class Seeker:
         self._pauses += 1
         awaited = self._is_needed or self._pauses > CHASES
         self._report(self._reading.readers, awaited)
-        driver.watchdog.is_seeking = True
-        driver.pause(True)
+        for one in self._drivers:
+            one.watchdog.is_seeking = True
+            one.pause(True)
         if driver.rank.leader is not None:
             others = "steps may wait for these samples" if awaited else "other replicas do not wait"
             inform(f"replica {driver.address[0]} seeks its position in the data; {others}")
@@ -132,15 +144,17 @@ class Seeker:
             before_s, used_s = used_s, _cpu_seconds()
             is_overdue = time.monotonic() - self._moved_s > BUSY_LIMITS * hang_seconds()
             if used_s - before_s > BUSY_SHARE * PATIENCE_S and not is_overdue:
-                driver.watchdog.note_progress()
-        driver.pause(False)
-        driver.watchdog.is_seeking = False
+                self._note_progress()
+        for one in self._drivers:
+            one.pause(False)
+            one.watchdog.is_seeking = False
         self._report(self._reading.readers)
 
     def _report(self, readers: tuple[int, ...] | None, awaited: bool = False) -> None:
         if (event := Reading(readers, awaited)) != self._reading:
             self._reading = event
-            self._driver.loop.call(lambda: self._driver.handle(event))
+            for driver in self._drivers:
+                driver.loop.call(partial(driver.handle, event))
 
 
 def _cpu_seconds() -> float:

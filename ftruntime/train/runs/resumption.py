@@ -101,7 +101,7 @@ from .changes import SHARED_SETTINGS, Change, config_changes, listed, script_cha
 from .decision import Start, decide, new_run
 from .found import Found, all_published, published
 from .phases import Phase
-from .script_program import NEW_JOB, OTHER_DATA, ScriptProgram, mesh_in
+from .script_program import NEW_JOB, OTHER_DATA, OTHER_ORDER, ScriptProgram, mesh_in
 from .script_settings import ScriptSettings, _ShortScheduleError
 
 POLL_S: Final = 1.0
@@ -124,8 +124,10 @@ class Resumption:
         requested: JobConfig,
         program: ScriptProgram | None,
         phase: Phase,
+        needed_feed: frozenset[str] = frozenset(),
     ) -> None:
         self._me = me
+        self._needed_feed = needed_feed  # see ``FeedState.needed``
         self._phase = phase
         self._looks = looks = program is not None
         self._program = program
@@ -392,7 +394,7 @@ class Resumption:
         then, now = ({*objects_in(one), *dicts_in(one)} for one in (run.script or {}, self._script.values))
         is_renamed = bool(run.script) and then != now
         has_tensors = not (run.program and run.program.tensors) or self._has_tensors_of(run)
-        return is_renamed or not has_tensors or bool(self._constants(run))
+        return is_renamed or not has_tensors or bool(self._constants(run) or self._needed_feed - {*run.feed})
 
     def _has_layout_of(self, run: Run) -> bool:
         return (run.script or {}).get(LAYOUT) == self._script.values.get(LAYOUT)
@@ -713,7 +715,7 @@ class Resumption:
 
     # -- once the data and the state are known ---------------------------------------------------------
 
-    def check_data(self, data_digest: str) -> None:
+    def check_data(self, data_digest: str, advice: str) -> None:
         """Raise ConfigError if the dataset or its order differs from what the job was trained on so far."""
         run = self._previous
         if self._program is not None:
@@ -723,11 +725,7 @@ class Resumption:
         # Before runs had a program, the digest of the data was only kept as the end of the lineage's root.
         order = run.program.order if run.program and run.program.order else run.config.initial_digest
         if not order.endswith(data_digest):
-            raise ConfigError(
-                "the data (its size, content, order or seed) is not the job's, and cannot change; with a "
-                "ramp or Repeated, the order also depends on their settings, the replicas and the batch. "
-                + OTHER_DATA
-            )
+            raise ConfigError(f"{OTHER_ORDER}. {advice}{OTHER_DATA}")
         if run.program is not None:
             self._program.refuse_other_data(run.program, self._found.programs, self._found.running)
 

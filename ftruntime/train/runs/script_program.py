@@ -50,6 +50,10 @@ NEW_JOB: Final = "to begin another job, give another folder and store"
 OTHER_DATA: Final = (
     "To train on other data, begin a job in another folder, perhaps with a checkpoint of this (--begin-with)"
 )
+OTHER_ORDER: Final = (
+    "the data (its size, content, order or seed) is not the job's, and cannot change; with a ramp or "
+    "Repeated, the order also depends on their settings, the replicas and the batch"
+)
 UNSEEDED: Final = (
     "If the script draws its data at random, set a seed before that, as with torch.manual_seed(0); "
     'config={"same_data": False} accepts data that differs'

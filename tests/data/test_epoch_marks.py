@@ -1,0 +1,219 @@
+"""A restart reaches its place in a custom sampler with as few listings in a late epoch as in an early one."""
+
+import multiprocessing
+import random
+from contextlib import closing
+from itertools import chain, pairwise
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+
+from ftruntime.protocol.config import Origin
+from tests.data.drawn_samplers import Drawn, Example, Habits, job_of
+from tests.data.fed import FedJob
+
+ROWS = range(40)
+LISTINGS = multiprocessing.Value("i", 0)  # forked workers count too
+
+
+class ByEpoch:
+    """Its epochs differ in length, and it has an attribute that differs between processes."""
+
+    epoch = 0
+
+    def __init__(self):
+        self.name = random.SystemRandom().random()
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __iter__(self):
+        LISTINGS.value += 1
+        return iter(self.rows())
+
+    def rows(self):
+        return random.Random(self.epoch).sample(ROWS, len(ROWS) - self.epoch % 3)
+
+
+class Reseeding(ByEpoch):
+    """It keeps its last order, and generators that each epoch seeds anew."""
+
+    def rows(self):
+        self.generator, self.draws = torch.Generator(), np.random.default_rng(self.epoch)
+        self.order = torch.randperm(len(ROWS), generator=self.generator.manual_seed(self.epoch))
+        return self.order.tolist()
+
+
+class Around(ByEpoch):
+    def __init__(self):
+        self.sampler = DistributedSampler(ROWS, 1, 0)
+        self.sampler.name = random.SystemRandom().random()
+
+    def rows(self):
+        self.sampler.set_epoch(self.epoch)
+        return list(self.sampler)
+
+
+class Carrying(ByEpoch):
+    """It has a ``set_epoch``, which decides nothing."""
+
+    def __init__(self):
+        self.draws = random.Random(0)
+
+    def rows(self):
+        return self.draws.sample(ROWS, len(ROWS) - self.draws.randrange(3))
+
+
+class LateCurriculum(ByEpoch):
+    """Its first twelve orders do not show that it counts its passes."""
+
+    passes = 0
+
+    def rows(self):
+        self.passes += 1
+        return super().rows()[:: 1 if self.passes <= 12 else -1]
+
+
+class Unpicklable(ByEpoch):
+    def rows(self):
+        self.pending = (row for row in ROWS)
+        return super().rows()
+
+
+def job_at(epoch, kind, folder, replicas=1, **loader):
+    job = FedJob(lambda: DataLoader(ROWS, 10, sampler=kind(), **loader), replicas, samples=10, folder=folder)
+    while not job.trained or job.trained[-1].epoch < epoch:
+        job.step()
+    return job
+
+
+def listings_of(act):
+    before = LISTINGS.value
+    act()
+    return LISTINGS.value - before
+
+
+def restart_and_step(job, replica=0):
+    for feed in job.feeds[replica]:
+        feed.close()
+    job.restart(replica)
+    job.step()
+
+
+def assert_plain_order(job, kind):
+    sampler, rows = kind(), job.values()
+    epochs = range(job.trained[-1].epoch + 2)
+    assert rows == list(chain(*(sampler.set_epoch(epoch) or sampler.rows() for epoch in epochs)))[: len(rows)]
+
+
+@pytest.mark.parametrize("kind", [ByEpoch, Reseeding, Around])
+def test_a_restart_lists_no_more_in_a_late_epoch_than_in_an_early_one(kind, tmp_path):
+    counts = []
+    for epoch in (3, 300 if kind is ByEpoch else 30):
+        job = job_at(epoch, kind, tmp_path / str(epoch))
+        counts.append(listings_of(lambda job=job: restart_and_step(job)))
+        assert_plain_order(job.run(12), kind)
+    assert counts[1] <= counts[0] <= 4
+    assert 0 < len(list(tmp_path.rglob("*.bookmark"))) < 25
+
+
+@pytest.mark.parametrize("persistent", [False, True])
+def test_workers_list_nothing(persistent, tmp_path):
+    workers = {"num_workers": 1, "persistent_workers": persistent, "multiprocessing_context": "fork"}
+    job_at(12, ByEpoch, tmp_path)
+    with closing(
+        FedJob(lambda: DataLoader(ROWS, 10, sampler=ByEpoch(), **workers), 1, 1, 10, tmp_path)
+    ) as job:
+        job.ledger = job.feeds[0][0]._striping.ends(470)
+        assert listings_of(job.step) == 1
+        assert job.trained[-1].epoch == 12
+
+
+@pytest.mark.parametrize("kind", [Carrying, LateCurriculum, Unpicklable])
+def test_a_sampler_that_may_carry_state_is_listed_from_its_first_epoch_and_only_once(kind, tmp_path):
+    job = job_at(9, kind, tmp_path)
+    assert 10 <= listings_of(lambda: restart_and_step(job)) <= 12
+    assert listings_of(lambda: job.run(24)) <= 7
+    assert_plain_order(job, kind)
+
+
+@pytest.mark.parametrize("damage", ["deleted", "cut"])
+def test_a_job_without_intact_marks_keeps_its_order_and_marks_its_epoch(damage, tmp_path):
+    job = job_at(20, ByEpoch, tmp_path)
+    for file in tmp_path.rglob("*.bookmark"):
+        file.unlink() if damage == "deleted" else file.write_bytes(file.read_bytes()[:-1])
+    assert listings_of(lambda: restart_and_step(job)) > 20
+    assert listings_of(lambda: restart_and_step(job)) <= 4
+    assert_plain_order(job, ByEpoch)
+
+
+def test_a_rollback_begins_at_an_earlier_mark(tmp_path):
+    job = job_at(50, ByEpoch, tmp_path)
+    checkpoint = job.ledger, list(job.trained)
+    job.run(40)
+    job.ledger, job.trained = checkpoint
+    assert listings_of(job.step) <= 5
+    assert_plain_order(job, ByEpoch)
+
+
+def test_streams_that_lag_by_several_epochs_list_each_epoch_once():
+    make = lambda: DataLoader(ROWS, 10, sampler=Carrying())  # noqa: E731
+    job = FedJob(make, 3, samples=10, config={"max_stream_lag": 60, "streams": 3})
+    listings = listings_of(lambda: [job.step([0]) for _ in range(120)])
+    epochs = [batch.epoch for batch in job.trained]
+    assert max(before - after for before, after in pairwise(epochs)) > 2
+    assert listings <= max(epochs) + 1
+    assert len(job.feeds[0][0]._order._epochs) < max(epochs) / 2
+
+
+def test_a_seek_yields_after_each_epoch_and_leaves_the_step_nothing_to_list():
+    job = job_at(20, Carrying, None)
+    job.restart(0)
+    (feed,), plan = job.feeds[0], job.plan()
+    assert not feed.is_near(plan.ranges[0], job.ledger)
+    assert len(list(feed.seek(plan.ranges[0], job.ledger))) == 20
+    assert listings_of(job.step) == 0
+    assert feed.is_near(job.plan().ranges[0], job.ledger)
+
+
+def test_a_filler_at_the_end_of_a_job_lists_nothing(tmp_path):
+    job = FedJob(lambda: DataLoader(ROWS, 7, sampler=Carrying()), 1, 2, 28, epochs=9)
+    assert listings_of(job.run) == 2 * 8 and not job.trained[-1].samples
+
+
+def test_a_run_that_begins_in_a_late_epoch_warms_up_without_a_seek():
+    old = job_at(9, Carrying, None)
+    config = {"origin": Origin(old.steps, old.ledger), "streams": len(old.ledger)}
+    (feed,) = FedJob(old.make, 1, samples=10, state=old.feeds[0][0].state.state_dict(), config=config).feeds[
+        0
+    ]
+    assert not any(feed.warm_up_ledger(old.ledger))
+    assert old.feeds[0][0].warm_up_ledger(old.ledger) == old.ledger
+
+
+def test_a_sampler_that_raises_after_the_last_epoch_that_the_script_trains_ends_nothing():
+    class Finite(ByEpoch):
+        def rows(self):
+            return [ROWS][self.epoch]
+
+    loader = DataLoader(ROWS, batch_sampler=BatchSampler(Finite(), 10, False), num_workers=1)
+    with closing(FedJob(lambda: loader, 1, samples=10)) as job:
+        assert job.run(4).values() == list(ROWS)
+        with pytest.raises(IndexError):
+            job.step()
+
+
+def test_every_rank_of_a_sampler_that_splits_finds_the_mark_of_the_first(tmp_path, monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    habits = Habits(ranks=2, batch=4, groups=(30, 11), evens="pads to batches")
+    job = job_of(Example(habits, replicas=1, epochs=None), tmp_path).run(152)
+    job.restart(0)
+    listed, list_rows = [], Drawn.__iter__
+    monkeypatch.setattr(Drawn, "__iter__", lambda self: listed.append(self.epoch) or list_rows(self))
+    job.step()
+    assert listed == [job.trained[-1].epoch] * 4 and listed[0] == 25
