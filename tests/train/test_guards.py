@@ -251,3 +251,25 @@ def test_a_refusal_of_the_constructor_costs_no_restart_and_is_not_repeated_for_e
     *lines, last = done.stderr.splitlines()
     assert done.returncode == 1 and "restart 1" not in done.stderr and "Traceback" not in done.stderr
     assert sum("max_norm is -1" in line for line in lines) == 1 and "max_norm is -1" in last
+
+
+def offload_in_a_pause(move):
+    model = network()
+    optimizer = torch.optim.AdamW(model.parameters())
+    job = Trainer(model, optimizer, loader())
+    for step in job.steps(until=3):
+        if step.number == 2:
+            with job.pause():
+                for state in optimizer.state.values():
+                    for key in state:
+                        move(state, key)
+        for x, y in step:
+            step.backward(loss_of(model, x, y))
+    return model.state_dict()
+
+
+def test_optimizer_state_that_comes_back_in_other_tensors_is_refused_with_a_remedy_that_works():
+    with pytest.raises(ConfigError, match=r"replaced tensors .*value.data = value.data.to.*offload=True"):
+        offload_in_a_pause(lambda state, key: state.update({key: state[key].clone()}))
+    in_place = offload_in_a_pause(lambda state, key: setattr(state[key], "data", state[key].data.clone()))
+    torch.testing.assert_close(in_place, offload_in_a_pause(lambda state, key: None), rtol=0, atol=0)

@@ -142,6 +142,12 @@ class OptimizerState:
         now = self._entries()
         return len(now) != len(self._seen) or any(map(is_not, now, self._seen))
 
+    def has_other_tensors(self) -> bool:
+        """Return whether a tensor of the state was replaced since the last update, and no entry removed."""
+        now = self._entries()
+        replaced = (old for new, old in zip(now, self._seen, strict=False) if new is not old)
+        return len(now) == len(self._seen) and any(isinstance(old, Tensor) for old in replaced)
+
     def commit(self) -> None:
         """Record the optimizers after an update, in which they may have made or replaced tensors."""
         if self._cells.holders or self._released or self.changed():

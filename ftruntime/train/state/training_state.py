@@ -32,6 +32,8 @@ VALUES: Final = "numbers of optimizer and schedulers"
 LAST_UPDATE: Final = "the last update of the job"
 VALUES_BYTES: Final = 64 << 10
 RENAME: Final = "undo that, or give the object another name in state=, so that it begins anew"
+OTHER_TENSORS: Final = "the optimizer's state, by replacing its tensors,"
+KEEP_TENSORS: Final = "move each with `value.data = value.data.to(device)`, or give the Trainer offload=True"
 
 
 class PlainValues(NamedTuple):
@@ -254,6 +256,8 @@ class State:
             if tensors_too and part.tensor._version != version:
                 return f"parameter {part.name}", remedy
         if self.optimizer.changed():
+            if self.optimizer.has_other_tensors():
+                return OTHER_TENSORS, f"{remedy}; to offload it during job.pause(), {KEEP_TENSORS}"
             return "the optimizer's state", remedy
         for one in self.objects:
             if name := one.changed(tensors_too):
