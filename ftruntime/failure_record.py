@@ -64,18 +64,24 @@ def write_failure(record: FailureRecord) -> None:
     Later errors follow from a hang or a broken GPU, so they do not overwrite its record.
     """
     if path := os.environ.get(VARIABLE):
-        # A rank that records a hang may train on, so it must not wait for a driver that is blocked.
-        if record.kind != HANG and (fault := gpu_fault()) and fault.is_hardware:
-            record = msgspec.structs.replace(record, kind=BROKEN_GPU, message=fault.message)
+        record = finished_record(record)
         earlier = _read(Path(path))
         if earlier and earlier.kind in (HANG, BROKEN_GPU) and record.kind not in (earlier.kind, BROKEN_GPU):
             return
-        short = msgspec.structs.replace(record, message=record.message[:MESSAGE_CHARACTERS])
         with contextlib.suppress(OSError, UnicodeError):
             # A hang is recorded anew each second, and a kill in that moment must not leave an empty file.
             draft = Path(f"{path}.new")
-            draft.write_bytes(msgspec.json.encode(short))
+            draft.write_bytes(msgspec.json.encode(record))
             draft.replace(path)
+
+
+def finished_record(record: FailureRecord) -> FailureRecord:
+    """Return ``record`` with a short message, and with a hardware error as its cause if CUDA reports one."""
+    # A rank that records a hang may train on, so it must not wait for a driver that is blocked.
+    if record.kind != HANG and (fault := gpu_fault()) and fault.is_hardware:
+        record = msgspec.structs.replace(record, kind=BROKEN_GPU, message=fault.message)
+    message = record.message[:MESSAGE_CHARACTERS].encode(errors="replace").decode()  # as of a file's name
+    return msgspec.structs.replace(record, message=message)
 
 
 def is_debugger_quit(error: BaseException | None) -> bool:

@@ -15,12 +15,19 @@ import struct
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+import msgspec
+
+from .failure_record import FailureRecord
+
 VARIABLE: Final = "FTHSDP_HEARTBEAT"
 ON_HOST: Final = 1 << 31  # is set in a site, unless its line waits for a device or for other ranks
 _BEAT: Final = struct.Struct("qqqdq")  # its number, then four fields of ``Vitals``
 _SITE: Final = struct.Struct("I")
 _SITE_OFFSET: Final = _BEAT.size + 4  # after a beat, one byte holds the launcher's order, and one a prompt
 _SLOT_BYTES: Final = _SITE_OFFSET + _SITE.size
+_CLEANUPS_OFFSET: Final = 1 << 20  # beyond all slots, whose size a launcher of an earlier release fixes
+_CLEANUP_BYTES: Final = 8192  # enough for the longest message of a ``FailureRecord``
+_CLEANUP: Final = struct.Struct("qqI")  # a beat, the advances, and the length of what follows
 
 
 class Condition(enum.IntEnum):
@@ -36,6 +43,27 @@ class Condition(enum.IntEnum):
     SUSPENDED = 8  # a signal has stopped it
     UNREACHABLE = 9  # its node does not report
     DEBUGGED = 10  # it is at a debugger's prompt on a terminal
+
+
+class RankError(msgspec.Struct, frozen=True):
+    """An error that a rank has raised at the Unix ``time``, and the ``status`` with which it would exit."""
+
+    record: FailureRecord
+    status: int
+    time: float
+    round_s: float
+    position: int = 0
+
+
+class Cleanup(msgspec.Struct, frozen=True):
+    """Describes the ranks that have left their loop, or have failed, and have not exited.
+
+    error:  the earliest of their errors
+    waits:  all of them only wait, for other ranks or for threads (``train/membership/_exit_watch.py``)
+    """
+
+    error: RankError | None = None
+    waits: bool = False
 
 
 class Vitals(NamedTuple):
@@ -56,6 +84,7 @@ class Vitals(NamedTuple):
     is_cut_off: bool = False
     site: int = 0
     unchanged_s: float = 0.0
+    cleanup: Cleanup | None = None
 
 
 def combined(parts: Sequence[Vitals]) -> Vitals:
@@ -64,7 +93,13 @@ def combined(parts: Sequence[Vitals]) -> Vitals:
         advances=sum(part.advances for part in parts),
         is_cut_off=any(part.is_cut_off for part in parts),
         site=max((part.site for part in parts), default=0),
+        cleanup=_combined_cleanup([part.cleanup for part in parts if part.cleanup]),
     )
+
+
+def _combined_cleanup(parts: Sequence[Cleanup]) -> Cleanup | None:
+    first = min((part.error for part in parts if part.error), key=lambda error: error.time, default=None)
+    return Cleanup(first, all(part.waits for part in parts)) if parts else None
 
 
 @functools.cache
@@ -84,6 +119,7 @@ class Slot(NamedTuple):
         slot = cls(_memory_file(os.getpid()), local_rank * _SLOT_BYTES)
         os.pwrite(slot.file, bytes(_SLOT_BYTES), slot.offset)
         slot.write(0, Vitals())
+        slot.write_cleanup(0, 0, None)
         return slot
 
     @property
@@ -124,6 +160,24 @@ class Slot(NamedTuple):
         if content[_BEAT.size + 1]:
             condition = Condition.DEBUGGED
         return beat, Vitals(Condition(condition), advances, round_s, is_cut_off=bool(is_cut_off), site=site)
+
+    @property
+    def _cleanup_offset(self) -> int:
+        return _CLEANUPS_OFFSET + self.offset // _SLOT_BYTES * _CLEANUP_BYTES
+
+    def write_cleanup(self, beat: int, advances: int, cleanup: Cleanup | None) -> None:
+        """A ``beat`` other than 0 promises another in each second, for as long as Python runs."""
+        content = b"" if cleanup is None else msgspec.msgpack.encode(cleanup)
+        os.pwrite(self.file, _CLEANUP.pack(beat, advances, len(content)) + content, self._cleanup_offset)
+
+    def read_cleanup(self) -> tuple[int, int, Cleanup | None]:
+        """Return the last arguments of ``write_cleanup``."""
+        content = os.pread(self.file, _CLEANUP_BYTES, self._cleanup_offset)
+        with contextlib.suppress(struct.error, msgspec.DecodeError):  # it is being written
+            beat, advances, length = _CLEANUP.unpack_from(content)
+            body = content[_CLEANUP.size : _CLEANUP.size + length]
+            return beat, advances, msgspec.msgpack.decode(body, type=Cleanup) if body else None
+        return 0, 0, None
 
     def note_prompt(self, is_open: bool) -> None:
         os.pwrite(self.file, bytes([is_open]), self.offset + _BEAT.size + 1)

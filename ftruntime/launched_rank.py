@@ -12,6 +12,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,8 @@ BARE_LINE: Final = "FTHSDP_BARE_LINE"
 GLOO_THREAD: Final = "(pt_gloo_runloop)"
 GLOO_LOOKS: Final = 500
 GLOO_LOOK_S: Final = 0.004
+# A warm process calls these with what has ended the script. Python itself shows no hook a ``SystemExit``.
+script_end_hooks: Final[list[Callable[[BaseException | None], object]]] = []
 
 
 def prepare_rank() -> None:

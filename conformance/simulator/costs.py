@@ -81,6 +81,9 @@ TAKEOVER: Final = Cost(
 )
 KILL: Final = Cost("a rank is killed", 1, 2, 2, Loss.UNSAVED, restarts=True)
 ERROR: Final = Cost("an exception", 1, 3, 3, Loss.NONE_IF_SAVED, restarts=True)
+BLOCKED_EXIT: Final = ERROR._replace(
+    fault="an exception, after which the exit blocks", wait_s=90, alone_s=90, is_silent=True
+)
 PREEMPTION: Final = Cost("preemption or drain", 1, 5, 5, Loss.NONE_IF_SAVED, restarts=True, waits=1)
 HANG: Final = Cost("a rank hangs", SILENT_STALL_S, 90, 90, Loss.NONE_IF_SAVED, restarts=True, is_silent=True)
 FREEZE: Final = HANG._replace(fault="a signal stops a rank", loss=Loss.UNSAVED)
@@ -118,6 +121,7 @@ UNHEARD_EXIT: Final = Cost("a replica exits without the store's knowledge", 0, 1
 TABLE: Final = (
     KILL,
     ERROR,
+    BLOCKED_EXIT,
     PREEMPTION,
     HANG,
     LOST_HOST,
@@ -151,9 +155,10 @@ NOTES: Final = f"""\
   for a shorter freeze.
 - Where a shard of an iterable dataset ends, a step waits for a few storage calls, each for at most \
 {STORAGE_CALL_S:g} s.
-- A hang is *outside the measured steps* if it comes during a start or its first step, or after the loop.
-  So is one in the retry after a hang, or at a [line where stalls recur](operate.md#waits-and-hangs).
-  Inside `job.pause()`, only a freeze is ended."""
+- A hang is *outside the measured steps* if it comes during a start or its first step, after the loop, or in a
+  handler. So is one in the retry after a hang, or at a [line where stalls recur](operate.md#waits-and-hangs).
+  Inside `job.pause()`, only a freeze is ended.
+- An exit *blocks* if it waits in `torch.distributed` or for an idle thread."""
 
 TOLERANCES: Final = f"""\
 - Once its recovery begins, a replica trains again within its script's start, {WARM_UP_STEPS} warm-up steps,

@@ -131,7 +131,7 @@ def draw_history(r: Random, script: Script, launches: tuple[Launch, ...] = ()) -
         more_steps = min(math.ceil(recovery_s / step_s), 2 if step_s > 12 else 15)
         last = replace(last, until=last.until + CALM_STEPS + more_steps)
     history = replace(history, launches=(*earlier, last))
-    history = _with_overlap(history)
+    history = _with_cleanup(_with_overlap(history))
     samples = _samples(r, history)
     if "frozen" in history.habits and r.random() < 0.4:
         history = replace(history, habits=(*history.habits, "teacher"))
@@ -222,6 +222,15 @@ def _with_overlap(history: History) -> History:
     more: tuple[Habit, ...] = ("overlap",) if drawn < 0.6 else ("overlap", "second_pass")
     rare: tuple[Habit, ...] = ("scarce_memory", "late_metric", "scaler", "late_buffers")
     return replace(history, habits=(*history.habits, *more, *(one for one in rare if r.random() < 0.35)))
+
+
+def _with_cleanup(history: History) -> History:
+    """Give some Trainers code that runs after an error. Without a launcher, nothing would end it."""
+    r = Random(f"{history.seed}/cleanup")
+    if history.script != "trainer" or any(launch.way == "alone" for launch in history.launches):
+        return history
+    shares: dict[Habit, float] = {"destroy": 0.4, "thread": 0.2, "exit": 0.2, "upload": 0.1}
+    return replace(history, habits=(*history.habits, *(one for one in shares if r.random() < shares[one])))
 
 
 def fits_bucket(history: History) -> bool:

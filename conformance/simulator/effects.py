@@ -191,6 +191,7 @@ class Effects:
 
     def _hang(self, rank: Rank, *traits: WaitTrait) -> None:
         self._is_stuck(costs.BLOCKING_HANG if traits else costs.HANG, [rank])
+        self._account.may_fail_job |= rank.has_left_loop and not rank.has_raised  # its export is lost
         rank.waits.append(Wait(math.inf, "gil" in traits, "hook" in traits))
 
     def hang_at_start(self, fault: processes.HangAtStart) -> None:

@@ -32,6 +32,10 @@ Habit = Literal[
     "stream",
     "shards",
     "evaluation",
+    "destroy",
+    "thread",
+    "exit",
+    "upload",
 ]
 WaitTrait = Literal["gil", "hook", "server", "storage"]
 Seconds = Annotated[float, Meta(ge=0, le=3600)]

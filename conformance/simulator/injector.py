@@ -24,7 +24,7 @@ class Injector:
     def __init__(self, judge: Judge, faults: Sequence[Injection], injected: list[str]) -> None:
         self._judge = judge
         self._faults = faults
-        self._injected = injected
+        self.injected = injected
         self.effects = Effects(judge)
         self._awaited: dict[str, list[int]] = {}  # the indices of faults, by their point
         self._calls_left: dict[int, int] = {}
@@ -78,7 +78,7 @@ class Injector:
         fault, wait = self._faults[index].fault, self._faults[index].wait
         if self.effects.has_target(fault):
             console.add("fault", " ".join([msgspec.json.encode(fault).decode(), *wait]))
-            self._injected.append(kind_of(fault))
+            self.injected.append(kind_of(fault))
             self.effects.inject(fault, wait)
         if index + 1 < len(self._faults) and self._faults[index + 1].follows:
             self._arm(index + 1)

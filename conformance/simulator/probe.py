@@ -23,6 +23,7 @@ from .system.signals import sleep_with_gil
 BATCH: Final = 2
 SLICE_S: Final = 2.0  # so that long work shows its progress in /proc
 EXPORT_S: Final = 0.5
+UPLOAD_S: Final = 150.0
 
 
 class InjectedError(RuntimeError):
@@ -70,7 +71,32 @@ class Probe:
         self._wait(self.rank.waits + self._injector.effects.server_waits)
         if self.rank.error:
             self.rank.has_raised = True
+            habits, ranks = self.history.habits, self._judge.cluster.launch.ranks
+            if "upload" in habits:
+                self._delay_exit(costs.PAUSE, UPLOAD_S)
+            if "thread" in habits or ("destroy" in habits and ranks > 1):
+                self._delay_exit(costs.BLOCKED_EXIT)
             raise InjectedError(f"{self.rank.error} (injected)")
+
+    def _delay_exit(self, cost: costs.Cost, seconds: float = 0.0) -> None:
+        """Charge a wait on top of the error, whose charge has the restart."""
+        rank = self.rank
+        self._judge.faults.charge(cost._replace(restarts=False), [rank.replica], seconds, [rank])
+
+    def upload(self) -> None:
+        """Wait in a handler, as for a slow server. Only another fault may end the rank meanwhile."""
+        judge, rank = self._judge, self.rank
+        ends_s = kernel.now + UPLOAD_S
+
+        def exited() -> None:
+            has_other_error = any(one.has_raised and one is not rank for one in judge.cluster.ranks)
+            if kernel.now < ends_s and len(self._injector.injected) == 1 and not has_other_error:
+                judge.report("restart", f"{rank.process.name} is ended while it handles its error")
+
+        rank.process.on_exit.append(exited)
+        rank.has_left_loop = True
+        kernel.sleep(UPLOAD_S)
+        self._wait(rank.waits)
 
     def evaluate(self) -> None:
         """Take the time of an evaluation, which is that of two steps unless a fault gives another."""
@@ -103,7 +129,9 @@ class Probe:
         """Do what a script does after its loop."""
         self.rank.has_left_loop = True
         state = self._judge.witness.holds(self.rank, step, weights)
+        earlier = len(self.rank.waits)
         self._work(EXPORT_S)
+        self._wait([wait for wait in self.rank.waits[earlier:] if wait.until_s == math.inf])
         if state is not None:
             self._judge.exported(self.rank, state, is_main)
 

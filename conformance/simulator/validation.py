@@ -61,6 +61,8 @@ def _check_launch(history: History, launch: Launch, name: str) -> None:
         raise ConfigError(f"{name} has {launch.ranks} ranks on {launch.hosts} hosts: make that a divisor")
     if launch.way == "alone" and launch.replicas > 1:
         raise ConfigError(f"{name} has {launch.replicas} replicas without a launcher: write 1")
+    if launch.way == "alone" and (blocking := sorted({*history.habits} & {"destroy", "thread", "upload"})):
+        raise ConfigError(f"{name} has no launcher, and habits has {blocking[0]}: leave that out")
     if history.script == "driver":
         if launch.way == "alone" or (launch.replicas, launch.ranks) != (first.replicas, first.ranks):
             raise ConfigError(f'{name} has no launcher, or another size: that needs "script": "trainer"')

@@ -12,7 +12,15 @@ import signal
 from collections.abc import Callable, Collection, Mapping
 
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import BROKEN_GPU, DAMAGED_CHECKPOINT, DEBUGGER_QUIT, NEXT_PHASE, FailureRecord
+from ftruntime.failure_record import (
+    BROKEN_GPU,
+    DAMAGED_CHECKPOINT,
+    DEBUGGER_QUIT,
+    HANG,
+    NEXT_PHASE,
+    FailureRecord,
+)
+from ftruntime.heartbeat import RankError
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.ids import Position, Replica
@@ -40,11 +48,29 @@ class Inquest:
     ) -> None:
         self._hosts = hosts
         self._gpu_loss = gpu_loss
-        self._error = error
-        self._failure = failure
+        self._printed_error = error
+        self._stored_failure = failure
+        self._blocked: dict[Replica, RankError] = {}
         self._start_note = start_note
         self._taken: dict[Replica, dict[Position, FailureRecord | None]] = {}  # each can be read only once
         self.found_quit = False  # in the last ``charge``, a rank's debugger was quit
+
+    def cannot_exit(self, replica: Replica, error: RankError) -> None:
+        """Take ``error`` for the evidence that its rank would have left, until the life is charged."""
+        self._blocked[replica] = error
+
+    def _error(self, replica: Replica, position: Position) -> str:
+        error = self._blocked.get(replica)
+        is_blocked = error is not None and error.position == position
+        return error.record.message if error and is_blocked else self._printed_error(replica, position)
+
+    def _failure(self, replica: Replica, position: Position) -> FailureRecord | None:
+        record, error = self._stored_failure(replica, position), self._blocked.get(replica)
+        if error is None or (record is not None and record.kind == BROKEN_GPU):
+            return record
+        if error.position == position:
+            return error.record
+        return None if record is None or record.kind == HANG else record  # it has waited for that rank
 
     def host_of(self, replica: Replica, position: Position) -> str:
         return self._hosts.node_of(replica, position).partition("/")[0] or host_name()
@@ -70,7 +96,9 @@ class Inquest:
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
         error = self._error(replica, position)
         how = f"exited with {status}" if is_plain and status > 0 else describe_exit(status)
-        reason = f"rank {rank_of(position)} {how}"
+        reason = (
+            f"rank {rank_of(position)} {'has failed, and did not exit' if replica in self._blocked else how}"
+        )
         # Such a rank says why it ends, or nothing. Any other line is an earlier warning.
         is_silent = status in SILENT_SIGNALS or (status == AGAIN and is_ordinary and not is_plain)
         if position in self._hosts.given_up(replica):  # nobody has seen it exit
@@ -118,6 +146,7 @@ class Inquest:
             )
             for position in ranks
         }
+        self._blocked.pop(replica, None)
         self.found_quit = any(end.record and end.record.kind == DEBUGGER_QUIT for end in ends.values())
         positions = {rank_of(position): position for position in ends}  # failure records name ranks
         found = charge(

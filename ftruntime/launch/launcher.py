@@ -440,8 +440,10 @@ class Launcher:
         exited."""
         failed = {p: status for p, x in replica.processes.items() if (status := x.poll())}
         if failed and replica.state is ProcessState.RUNNING:
-            replica.failed = failed
-            self._fail(replica, self._diagnose(replica))
+            # At the full limit, a rank's watchdog ends it with that status.
+            if set(failed.values()) != {AGAIN} or not self._fail_for_error(replica):
+                replica.failed = failed
+                self._fail(replica, self._diagnose(replica))
         if all(process.poll() is not None for process in replica.processes.values()):
             self._report_progress(replica)
             end = self.supervisor.succeeded(self._hosts.is_reclaimed(replica.number))
@@ -466,6 +468,23 @@ class Launcher:
         if replica.status.growing and not lost and AGAIN in replica.failed.values():
             return end._replace(reason=GROWS)
         return end
+
+    def _fail_for_error(self, replica: _Replica, overdue: LifeEnd | None = None) -> bool:
+        """If a rank has raised an error and has not exited, end the life as if it had. Return whether so."""
+        if (error := self.supervisor.take_error(replica.number)) is None:
+            return False
+        self._inquest.cannot_exit(replica.number, error)
+        replica.failed = {error.position: error.status}
+        end = self._diagnose(replica)
+        why = f"; {overdue.reason}" if overdue and overdue.code is FailureCause.EXCEPTION else ""
+        say_error(f"replica {replica.number} failed: {end.reason}{why}")
+        self._fail(replica, end)
+        return True
+
+    def _end_overdue(self, replica: _Replica, end: LifeEnd) -> None:
+        has_own_cause = end.culprit is not None or end.code is FailureCause.LOST_HOST
+        if has_own_cause or not self._fail_for_error(replica, end):
+            self._fail(replica, end)
 
     def _fail(self, replica: _Replica, end: LifeEnd) -> None:
         """Report the replica's failure to the supervisor, and end its remaining processes. ``_leave`` runs
@@ -819,7 +838,7 @@ class Launcher:
                 replica.ordered = end
                 self._order_stop(number)
             else:
-                self._fail(replica, end)
+                self._end_overdue(replica, end)
 
     def _publish_prompt(self, replica: _Replica, vitals: Vitals) -> None:
         """Show a debugger's prompt in the status. Within a Trainer's loop, the replica's leader does that."""
@@ -848,7 +867,7 @@ class Launcher:
                     and (position := min(replica.running, default=None)) is not None
                 ):
                     say(f"rank {number}/{position} (process {self.pid(number, position)}) does not exit")
-                self._fail(replica, end)
+                self._end_overdue(replica, end)
             elif works and (stall := supervisor.stall(number)):
                 say(f"replica {number} {stall}; it is not ended, because its processes still work")
 

@@ -4,6 +4,7 @@ it has begun and finished."""
 from __future__ import annotations
 
 import contextlib
+import enum
 import gc
 import linecache
 import os
@@ -29,6 +30,13 @@ COMMUNICATION: Final = (
     "torch.distributed.distributed_c10d",
     "torch.distributed._functional_collectives",
     "torch.distributed.rendezvous",
+)
+_JOINS: Final = (("threading", "_shutdown"), ("multiprocessing.util", "_exit_function"))
+# Within ``threading._shutdown``, pools first finish their tasks, and a job saves.
+_LAST_TASKS: Final = (
+    ("concurrent.futures.thread", "_python_exit"),
+    ("concurrent.futures.process", "_python_exit"),
+    ("ftruntime.train.job", "_exiting"),
 )
 _DEBUGGERS: Final = ("pdb", "pdbpp", "ipdb", "IPython", "pudb")
 CHECKPOINT_GROUP: Final = "fthsdp_checkpoints"  # the description of that process group
@@ -140,6 +148,33 @@ def communicates(frame: FrameType) -> bool:
     """
     in_torch = frame.f_globals.get("__name__") in COMMUNICATION
     return in_torch or ".wait(" in _source_line(frame)
+
+
+class ExitWait(enum.Enum):
+    RANKS = enum.auto()  # in ``torch.distributed``
+    THREADS = enum.auto()  # or processes, which are no daemons, once the script has ended
+
+
+@_without_collection()
+def exit_wait(frame: FrameType | None) -> tuple[ExitWait | None, bool]:
+    """Return what the thread of ``frame`` waits for, and whether this function sees that call first."""
+    for caller, _ in traceback.walk_stack(frame) if frame else ():
+        module = caller.f_globals.get("__name__")
+        place = module, caller.f_code.co_name
+        if place in _LAST_TASKS:
+            break
+        if module in COMMUNICATION or place in _JOINS:
+            # The frame is marked, since a reference would keep its tensors alive and its id may be reused.
+            is_new, caller.f_trace_lines = caller.f_trace_lines, False
+            return ExitWait.RANKS if module in COMMUNICATION else ExitWait.THREADS, is_new
+    return None, False
+
+
+def handled_error(thread: int) -> BaseException | None:
+    """Return the exception for which ``thread`` runs an ``except`` or ``finally`` block."""
+    found: object = sys._current_exceptions().get(thread)
+    error = found[1] if isinstance(found, tuple) else found  # before Python 3.12
+    return error if isinstance(error, BaseException) else None
 
 
 def waits_for_device(frame: FrameType) -> bool:

@@ -108,6 +108,10 @@ class Loop:
         except (KeyError, ValueError):
             return
 
+    def descriptors(self) -> list[int]:
+        """Return those that are watched. Any thread may call this."""
+        return list(self._keys)
+
     def run(self) -> None:
         """Run until ``stop``; then close what the loop itself has opened."""
         self._mark = (self.now(), time.thread_time())

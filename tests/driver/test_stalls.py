@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from ftruntime.checkpoints.notes import write_note
-from ftruntime.heartbeat import ON_HOST, Condition, Vitals
+from ftruntime.failure_record import FailureRecord
+from ftruntime.heartbeat import ON_HOST, Cleanup, Condition, RankError, Vitals
 from ftruntime.launch._stall_note import FILE, StallNote
 from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, Limits, ProcessState, Supervisor
 from ftruntime.protocol.head import Checkpoint, Commit
@@ -242,3 +243,31 @@ def test_uncounted_work_of_a_script_without_a_trainer_is_spared_while_it_advance
         return supervisor.look(0, works=True, has_store=True)
 
     assert next(filter(is_ended, range(200))) == ended_at
+
+
+def raised(waits=True, advances=0, condition=Condition.UNWATCHED):
+    error = RankError(FailureRecord(3, "KeyError", "KeyError: 1"), 1, 0.0, 60.0)
+    return Vitals(condition, advances, cleanup=Cleanup(error, waits))
+
+
+def exit_ended_after_s(vitals_at, **limits):
+    supervisor = OnlyReplica(**limits).supervisor
+    verdicts = ((second, supervisor.poll(0, vitals_at(second))) for second in range(1, 2000))
+    return next((second for second, stuck in verdicts if stuck and not stuck.can_save), None)
+
+
+@pytest.mark.parametrize(
+    ("vitals_at", "limits", "seconds"),
+    [
+        (lambda second: raised(), {}, 60),
+        (lambda second: raised(), {"hang_s": 1000.0}, 1000),
+        (lambda second: raised(waits=second > 300), {}, 360),
+        (lambda second: raised(advances=second // 50), {}, None),
+        (lambda second: raised(condition=Condition.SAVING), {}, None),
+        (lambda second: raised(condition=Condition.DEBUGGED), {}, None),
+        (lambda second: Vitals(cleanup=Cleanup(None, waits=True)), {}, None),
+    ],
+    ids=["waits", "patient user", "handles", "uploads", "unsaved", "debugged", "no error"],
+)
+def test_an_exit_is_blocked_only_while_all_wait_after_an_error(vitals_at, limits, seconds):
+    assert exit_ended_after_s(vitals_at, **limits) == seconds

@@ -99,7 +99,7 @@ def test_a_node_that_keeps_reconnecting_cannot_hide_a_dead_one(fleet):
 
 def test_only_a_report_that_differs_in_its_last_fields_is_read_in_part():
     def read(report, **order):
-        sent = replace(report, vitals=report.vitals[:-2])  # as a node does
+        sent = replace(report, vitals=report.vitals[:-3])  # as a node does
         message = reader.decode(msgpack.encode(sent, **order))
         assert reader.whole(message) == report
         return type(message)

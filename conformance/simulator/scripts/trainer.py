@@ -17,17 +17,24 @@ The history's ``habits`` add to the script:
     epochs        three epochs of the map-style data
     stream        iterable data over many epochs; with ``shards`` the script splits it
     evaluation    a regular pause, in which the script swaps other weights in
+    destroy       ``finally`` destroys the process group, which waits for all ranks as under NCCL
+    thread        after an error, a thread that is no daemon keeps the process from exiting
+    exit          the loop's body answers an error with ``sys.exit``
+    upload        a handler of the error uploads for minutes, without any sign of work
 """
 
 from __future__ import annotations
 
 import os
+import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from torch.amp.grad_scaler import GradScaler
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
@@ -236,6 +243,16 @@ def _evaluate(probe: Probe, model: Model) -> None:
 
 def main(probe: Probe) -> None:
     """Train until the launch's last step, or until the data ends."""
+    try:
+        _train(probe)
+    finally:
+        if probe.rank.has_raised and "upload" in probe.history.habits:
+            probe.upload()
+        if "destroy" in probe.history.habits and dist.is_initialized():
+            dist.destroy_process_group()
+
+
+def _train(probe: Probe) -> None:
     torch.default_generator.manual_seed(0)
     habits = probe.history.habits
     model = Model(probe)
@@ -253,6 +270,10 @@ def main(probe: Probe) -> None:
         except InjectedError:
             if probe.rank.fails_perturbed:
                 model.parts[0].data += 0.25  # as SAM leaves them between its two passes
+            if "thread" in habits:
+                threading.Thread(target=threading.Event().wait, name="monitor", daemon=False).start()
+            if "exit" in habits:
+                sys.exit(1)
             raise
         for (samples,) in step:
             if "dropout" in habits and step.batch_samples and not step.warm_up:

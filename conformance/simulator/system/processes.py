@@ -26,7 +26,7 @@ from .console import Output
 from .disk import File
 from .files import OpenFile
 from .kernel import Descriptor, Host, Process, Task, failure, kernel
-from .threads import attach
+from .threads import attach, part_of
 
 START_S: Final = 0.1, 0.5  # the range of times until a new interpreter runs its program
 EXIT_S: Final = 0.02
@@ -73,13 +73,18 @@ def _live(main: Callable[[], object], ended: threading.Event) -> None:
     _run_hooks(process.thread_exit_hooks)
     thread_pools._python_exit()
     ended.set()
-    for task in process.tasks:
-        if not task.thread.daemon:
-            task.thread.join()
+    _shutdown()
     _run_hooks(process.exit_hooks)
     with contextlib.suppress(KeyboardInterrupt, SystemExit):  # of a signal handler; no program is left to end
         kernel.sleep(kernel.about(EXIT_S))
     signals.exit_now(status)
+
+
+@part_of("threading")
+def _shutdown() -> None:
+    for task in kernel.process.tasks:
+        if not task.thread.daemon:
+            task.thread.join()
 
 
 def _status_of(main: Callable[[], object]) -> int:

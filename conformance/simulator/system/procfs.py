@@ -32,6 +32,7 @@ def read(path: str) -> bytes:
         process = kernel.processes[int(found[1])]
         ticks = int(process.cpu_s * os.sysconf("SC_CLK_TCK"))
         state = "T" if process.stops > process.holds_gil else "S"
+        state = state if process.status is None else "Z"
         faults = ticks  # work touches new memory
         return f"{process.pid} (python) {state} {'0 ' * 6}{faults} 0 0 0 {ticks}{' 0' * 38}".encode()
     raise failure(errno.ENOENT, path)

@@ -8,7 +8,8 @@ import threading
 import time
 import traceback
 from collections import deque
-from types import FrameType, GenericAlias
+from collections.abc import Callable
+from types import FrameType, FunctionType, GenericAlias
 from typing import Any, Final
 
 from .kernel import EPOCH_S, Task, kernel
@@ -78,6 +79,11 @@ def attach(thread: threading.Thread, task: Task) -> threading.Event:
     ended = threading.Event()
     vars(thread).update(_ident=task.ident, _native_id=task.ident, _ended=ended)
     return ended
+
+
+def part_of(module: str) -> Callable[[Callable[[], None]], Callable[[], None]]:
+    """Let a stand-in's frames show as those of ``module``. It sees only the names that are defined so far."""
+    return lambda function: FunctionType(function.__code__, function.__globals__ | {"__name__": module})
 
 
 def _start(thread: threading.Thread) -> None:

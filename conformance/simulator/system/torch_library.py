@@ -7,6 +7,7 @@ import pickle
 import random
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
@@ -24,6 +25,7 @@ from torch.nn.utils import clip_grad
 from .kernel import Process, Task, kernel
 from .memory import memory
 from .network import network
+from .threads import part_of
 
 PEER_IS_GONE: Final = "gloo: connection closed by peer (injected)"
 TIMEOUT_S: Final = 1800.0  # gloo's default
@@ -133,6 +135,13 @@ def _new_group(*ranks: object, **options: object) -> str:
     return f"group {world.calls[_rank(), 'new']}"
 
 
+@part_of(distributed_c10d.__name__)
+def _destroy_process_group() -> None:
+    """Wait for the other ranks, as NCCL does while they are in a collective."""
+    with suppress(RuntimeError):
+        _gathered(None, "destroy")
+
+
 def _all_reduce(
     tensor: torch.Tensor, op: object = dist.ReduceOp.SUM, group: object = None, async_op: bool = False
 ) -> object:
@@ -209,6 +218,7 @@ def install() -> None:
         get_world_size=_size,
         get_global_rank=lambda group, rank: rank,
         new_group=_new_group,
+        destroy_process_group=_destroy_process_group,
         barrier=lambda group=None: _gathered(None, group),
         all_reduce=_all_reduce,
         broadcast=_broadcast,

@@ -8,7 +8,7 @@ from typing import Final, Literal
 import msgspec
 
 from ftruntime.failure_record import FailureRecord
-from ftruntime.heartbeat import Vitals
+from ftruntime.heartbeat import Cleanup, Vitals
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.observe._uncheckable import Loss
 from ftruntime.observe.holdup import Activity
@@ -84,6 +84,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     gpus:     those that the node sees, by names that are unique on its machine
     site:     that of ``vitals``. It travels apart, since a launcher of 0.6 refuses a longer tuple
     unchanged_s:  likewise. A new launcher would otherwise time a hang from its own start
+    cleanup:  likewise
     """
 
     name: str
@@ -102,6 +103,7 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     config: bytes = b""
     gpus: tuple[str, ...] = ()
     unchanged_s: float = 0.0
+    cleanup: Cleanup | None = None
     # These change in every second, and must stay last (``_report_reader.py``).
     steps: StepCount = StepCount()
     vitals: Vitals = Vitals()

@@ -324,7 +324,7 @@ class NodePool:
             if heard.condition is not Condition.BUSY:
                 return Vitals(Condition.UNREACHABLE)
             # A sum without the silent host's last count would pass for an advance.
-            return heard._replace(site=0, advances=sum(part.vitals.advances for part in parts))
+            return heard._replace(site=0, cleanup=None, advances=sum(part.vitals.advances for part in parts))
         unchanged_s = min((part.unchanged_s for part in parts), default=0.0)
         return combined([part.vitals for part in parts])._replace(unchanged_s=unchanged_s)
 
@@ -987,6 +987,9 @@ def _alive(part: _Part) -> bool:
 
 def _advance(part: _Part, report: NodeReport | Advance) -> None:
     part.steps = report.steps
-    part.vitals = report.vitals._replace(site=report.site) if report.site else report.vitals
+    cleanup = part.vitals.cleanup
     if isinstance(report, NodeReport):
         part.unchanged_s = report.unchanged_s
+        cleanup = report.cleanup if report.pids else None  # a node without living ranks polls no more
+    is_whole = not report.site and cleanup is None
+    part.vitals = report.vitals if is_whole else report.vitals._replace(site=report.site, cleanup=cleanup)

@@ -21,7 +21,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from ftruntime.heartbeat import Condition, Slot, Vitals, combined
+from msgspec.structs import replace
+
+from ftruntime.heartbeat import Cleanup, Condition, Slot, Vitals, combined
 from ftruntime.protocol.ids import Position
 
 from . import descendants, traffic
@@ -54,8 +56,22 @@ class _Rank:
     pid: int
     beat: int = 0
     missed: int = 0
+    cleanup_beat: int = 0
+    cleanup_missed: int = 0
 
-    def poll(self) -> Vitals:
+    def poll(self, position: Position) -> Vitals:
+        vitals = self._poll_watchdog()._replace(position=position)
+        beat, advances, cleanup = self.slot.read_cleanup()
+        self.cleanup_missed = self.cleanup_missed + 1 if 0 < beat == self.cleanup_beat else 0
+        self.cleanup_beat = beat
+        if cleanup is None or _status(self.pid)[:1] in ([], [b"Z"]):
+            return vitals
+        # Python runs no thread while it frees its last objects, as a process group whose destructor blocks.
+        waits = cleanup.waits or self.cleanup_missed >= SILENT_POLLS
+        error = cleanup.error and replace(cleanup.error, position=position)
+        return vitals._replace(advances=vitals.advances + advances, cleanup=Cleanup(error, waits))
+
+    def _poll_watchdog(self) -> Vitals:
         beat, vitals = self.slot.read()
         self.missed = self.missed + 1 if beat == self.beat else 0
         self.beat = beat
@@ -93,8 +109,9 @@ class Heartbeats:
 
     def poll(self, is_plain: bool) -> Vitals:
         """``is_plain`` says that the script has no Trainer, so that only the kernel can show an advance."""
-        vitals = combined([rank.poll()._replace(position=p) for p, rank in self._ranks.items()])
+        vitals = combined([rank.poll(position) for position, rank in self._ranks.items()])
         may_work = is_plain or vitals.condition in (Condition.BUSY, Condition.SILENT)
+        may_work |= vitals.cleanup is not None and vitals.cleanup.waits
         has_advanced = vitals.advances != self._reported.advances
         is_quiet = may_work and vitals.condition == self._reported.condition and not has_advanced
         self._reported = vitals

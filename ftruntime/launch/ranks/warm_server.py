@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ftruntime.launch.hook import call_hook
-from ftruntime.launched_rank import prepare_rank
+from ftruntime.launched_rank import prepare_rank, script_end_hooks
 from ftruntime.step_count import step_counter
 
 from .forks import serve_forks
@@ -102,7 +102,11 @@ def main() -> None:
         run_main(shown[1 + (shown[1] == "-u") :])  # ``command``, perhaps with the arguments of --resume
     except BaseException as error:  # the exit handler of ``prepare_rank`` is not told of a SystemExit
         step_counter.note_error(error)
+        for hook in script_end_hooks:
+            hook(error)
         raise
+    for hook in script_end_hooks:
+        hook(None)
 
 
 def _import(statements: list[str], variables: frozenset[str]) -> Refusal | None:

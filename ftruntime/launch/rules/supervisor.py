@@ -28,11 +28,11 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from ftruntime._failure_causes import FailureCause, Limit
-from ftruntime.heartbeat import Condition, Vitals
+from ftruntime.heartbeat import Condition, RankError, Vitals
 from ftruntime.limits import HANG_S, NOTICE_S
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.ending import main_replica
@@ -40,6 +40,7 @@ from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import Incarnation, Lineage, MemberId, Position, Replica, Step
 from ftruntime.step_count import StepCount
 
+from ._blocked_exit import BlockedExit
 from .job_progress import JobProgress, OpenFailure
 from .join_deadline import LOOKS, JoinDeadlines
 from .life_end import Cause
@@ -150,6 +151,7 @@ class Life:
     idle_looks: int = 0  # in a row, since the script has left its loop
     waiting_looks: int = 0  # in a row in its loop without a commit, since another replica has exited
     advances: int = 0  # of its last ``Vitals``
+    blocked_exit: BlockedExit = field(default_factory=BlockedExit)
     end: LifeEnd | None = None
     cause: Cause | None = None  # of its end
     failure: OpenFailure | None = None  # its end, if that was counted
@@ -359,7 +361,18 @@ class Supervisor:
         timed = vitals if self._is_timed(life, vitals) else Vitals()
         if not has_store:
             timed = Vitals(Condition.UNREACHABLE)
-        return self.stalls.poll(number, timed, lambda: self._is_expendable(number))
+        stalled = self.stalls.poll(number, timed, lambda: self._is_expendable(number))
+        has_head = has_store and self._head is not None
+        is_expendable = vitals.cleanup is not None and has_head and self._is_expendable(number)
+        return life.blocked_exit.poll(vitals, self._limits.hang_s, is_expendable) or stalled
+
+    def take_error(self, number: Replica) -> RankError | None:
+        """Return the error after which a rank has not exited, if the present life is ending for that."""
+        life = self[number].life
+        error = None if self.is_ending or life.announced is not None else life.blocked_exit.error
+        if error is not None:
+            self.stalls.started(number)  # its wait was no stall, which would make the retry free and slow
+        return error
 
     def needs_lease(self, number: Replica, vitals: Vitals) -> bool:
         """Whether the launcher must renew the replica's lease. Its leader cannot while a call holds the GIL,

@@ -10,6 +10,7 @@ import dis
 import inspect
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,12 +20,22 @@ from typing import Any, Final
 from ftruntime._file_limit import raise_file_limit
 from ftruntime.driver import Work
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import FailureRecord, is_debugger_quit, note_debugger_quit, write_failure
+from ftruntime.failure_record import (
+    FailureRecord,
+    finished_record,
+    is_debugger_quit,
+    note_debugger_quit,
+    write_failure,
+)
+from ftruntime.heartbeat import RankError
+from ftruntime.launched_rank import script_end_hooks
 from ftruntime.observe import echo, say, say_error
 from ftruntime.observe.activity import LIBRARY_FOLDERS
+from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, write_rules
 
+from ._exit_watch import exit_watch
 from .script_inputs import _variables_of
 from .standalone import launched
 
@@ -64,11 +75,16 @@ class FailureReport:
         self.before_exit: Callable[[BaseException], object] = lambda error: None
         self._step: int | None = None
         self._samples: tuple[int, int] | None = None  # a stream, and the first sample of the step in it
+        self._round_s = Timeouts().round
         sys.excepthook = self
+        if launched():
+            exit_watch.open(self._describe)
+            script_end_hooks[:] = [self._script_ended]
 
-    def prepared(self, rank: str) -> None:
+    def prepared(self, rank: str, round_s: float) -> None:
         """Record that ``rank`` has built its Trainer. A later ConfigError is the script's fault, and causes
         no restart."""
+        self._round_s = round_s
         self._rank = rank
 
     def working(self, rank: str, work: Work) -> None:
@@ -84,6 +100,36 @@ class FailureReport:
         self._rank = rank
         self._step = step
         self._samples = None
+
+    def raised(self, error: BaseException | None, may_be_caught: bool) -> None:
+        """Show the launcher ``error`` now, since the script's cleanup may keep this process from exiting."""
+        if error is None and not may_be_caught:  # Python hides a ``sys.exit`` that passes no handler
+            error = SystemExit("the script has exited within its loop")
+        if isinstance(error, SystemExit):
+            if error.code != AGAIN:
+                exit_watch.failed(error, has_ended=bool(error.code))
+        elif error is not None:
+            exit_watch.failed(error, has_ended=not may_be_caught)
+
+    def _describe(self, error: BaseException) -> RankError:
+        status = self._status_of(error) if isinstance(error, ConfigError) else 1
+        if isinstance(error, SystemExit):
+            status = (error.code % 256 if isinstance(error.code, int) else 0) or 1
+            if isinstance(error.__context__, Exception):  # as in ``except Exception: sys.exit(1)``
+                error = error.__context__
+        record = FailureRecord(self._step or 0, type(error).__name__, _line_of(error), self._samples)
+        return RankError(finished_record(record), status, time.time(), self._round_s)
+
+    def _script_ended(self, error: BaseException | None) -> None:
+        if error is None or (isinstance(error, SystemExit) and not error.code):
+            exit_watch.succeeded()
+        else:
+            self.raised(error, may_be_caught=False)
+
+    def _status_of(self, error: ConfigError) -> int:
+        """What the loop refuses, it would refuse in every later life, unless this one is shrunk."""
+        is_final = bool(self._rank) or getattr(error, "is_final", False)
+        return FOR_GOOD if is_final and launched() and self.shrink_rules is None else BAD_INPUT
 
     @contextlib.contextmanager
     def showing(self, error: BaseException | None, may_be_caught: bool = True) -> Iterator[None]:
@@ -111,9 +157,9 @@ class FailureReport:
         echo(text)
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        self.raised(error, may_be_caught=False)
         self.before_exit(error)  # a progress bar may have kept the loop from noticing the exception
-        name = ConfigError.__name__ if kind is MisfitError else kind.__name__  # the manual knows one
-        text = f"{name}: {next(iter(str(error).splitlines()), '')}"
+        text = _line_of(error)
         if isinstance(error, ConfigError) and self.shrink_rules is not None:
             say_error(f"this replica cannot train shrunk: {error}{_line_of_script(trace)}")
             if isinstance(error, LayoutError):
@@ -123,9 +169,8 @@ class FailureReport:
             raise SystemExit(AGAIN)
         if isinstance(error, ConfigError):
             echo(text + _line_of_script(trace))
-            if not sys.flags.inspect:  # what the loop refuses, it would refuse in every later life
-                is_final = bool(self._rank) or getattr(error, "is_final", False)
-                raise SystemExit(FOR_GOOD if is_final and launched() else BAD_INPUT)
+            if not sys.flags.inspect:
+                raise SystemExit(self._status_of(error))
             return
         if not (_SHOWN in vars(error) and _only_prints(self._next)):
             self._next(kind, error, trace)
@@ -135,6 +180,13 @@ class FailureReport:
                 f", from sample {self._samples[1]} of stream {self._samples[0]}" if self._samples else ""
             )
             say_error(f"{self._rank} ends: at step {self._step}{samples}: {text}")
+
+
+def _line_of(error: BaseException) -> str:
+    name = (
+        ConfigError.__name__ if type(error) is MisfitError else type(error).__name__
+    )  # the manual knows one
+    return f"{name}: {next(iter(str(error).splitlines()), '')}"
 
 
 def _traceback_of(error: BaseException) -> str:

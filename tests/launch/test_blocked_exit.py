@@ -1,0 +1,151 @@
+"""What real interpreters do between an error and their exit. The simulator has the timing."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from ftruntime.observe.activity import ExitWait, exit_wait
+
+SCRIPT = """
+import atexit, os, socket, sys, threading, time
+from pathlib import Path
+import torch, torch.distributed as dist
+from torch.utils.data import DataLoader
+from fthsdp import Trainer, replica_mesh
+
+LONG_S = 18  # the limit is 10 s
+replica_mesh()
+torch.manual_seed(0)
+rank, is_first = dist.get_rank(), os.environ["FTHSDP_LIFE"] == "0"
+model = torch.nn.Linear(4, 4)
+loader = DataLoader(torch.randn(256, 4), batch_size=4)
+config = {"timeouts": {"chunk": 4, "round": 10}}
+job = Trainer(model, torch.optim.SGD(model.parameters(), lr=0.1), loader, config=config)
+
+def train(fails, steps=None):
+    for step in steps or job.steps(until=20):
+        for x in step:
+            if step.number == 10 and fails:
+                raise RuntimeError("bad luck")
+            step.backward(model(x).square().mean())
+
+def done(name):
+    Path(f"{name}-{rank}.done").touch()
+"""
+BLOCKED = {
+    "a held loop": """
+steps = job.steps(until=20)
+try:
+    train(is_first and rank == 1, steps)
+finally:
+    dist.barrier()
+""",
+    "an export": """
+try:
+    train(False)
+    if is_first and rank == 1:
+        raise RuntimeError("bad luck")
+    dist.barrier()
+finally:
+    dist.barrier() if rank == 0 or not is_first else dist.recv(torch.zeros(1), 0)
+""",
+    "a destructor": """
+class Group:
+    def __del__(self, sleep=time.sleep):
+        sleep(3600)
+
+sys.group = Group() if is_first else None
+train(is_first and rank == 1)
+""",
+}
+HANDLES_SLOWLY = """
+def upload():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket.create_connection(server.getsockname()) as sender, server.accept()[0] as receiver:
+            for _ in range(5 * LONG_S):
+                sender.sendall(bytes(5000))
+                receiver.recv(5000)
+                time.sleep(0.2)
+    done("thread")
+
+try:
+    train(is_first)
+except RuntimeError:
+    time.sleep(LONG_S * (rank == 0))
+    dist.barrier()
+    done("handler")
+    threading.Thread(target=upload).start()
+    atexit.register(lambda: (time.sleep(LONG_S), done("atexit"), dist.barrier()))
+    raise
+"""
+GOES_ON = """
+try:
+    train(True)
+except RuntimeError:
+    pass
+time.sleep(LONG_S)
+threading.Thread(target=lambda: (time.sleep(LONG_S), done("thread"))).start()
+sys.exit(0)
+"""
+
+
+def launch(folder, script, *options, **variables):
+    """Return the launcher's result, and the failures that the status lists."""
+    (folder / "train.py").write_text(SCRIPT + script)
+    fthsdp = [sys.executable, "-m", "fthsdp"]
+    common = {"cwd": folder, "capture_output": True, "text": True, "timeout": 240}
+    command = [*fthsdp, "launch", "--replicas=1", *options, "--", "train.py"]
+    result = subprocess.run(command, env=os.environ | variables, **common)
+    print(result.stderr)
+    return result, json.loads(subprocess.run([*fthsdp, "status", "run", "--json"], **common).stdout)[
+        "failures"
+    ]
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("name", BLOCKED)
+def test_a_rank_that_cannot_exit_is_restarted_for_its_error(tmp_path, name):
+    result, (failure,) = launch(tmp_path, BLOCKED[name], "--ranks=2")
+    assert result.returncode == 0 and "rolls back" not in result.stderr
+    assert (failure["code"], failure["ranks"]) == ("exception", [1])
+    assert "did not exit: RuntimeError: bad luck" in failure["cause"]
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize(
+    ("script", "preload", "error"),
+    [
+        ("try:\n    train(True)\nexcept RuntimeError:\n    sys.exit(3)", "", "RuntimeError: bad luck"),
+        ("for step in job.steps(until=20):\n    sys.exit(3)", "off", "SystemExit"),
+    ],
+    ids=["in a handler", "in the loop of a new interpreter"],
+)
+def test_sys_exit_beside_a_thread_uses_up_the_tries(tmp_path, script, preload, error):
+    monitor = "threading.Thread(target=time.sleep, args=[3600]).start()\n"
+    result, failures = launch(tmp_path, monitor + script, "--max-restarts=0", FTHSDP_PRELOAD=preload)
+    assert result.returncode == 1 and [failure["code"] for failure in failures] == ["exception"]
+    assert any("the job has failed" in line and error in line for line in result.stderr.splitlines()[-3:])
+
+
+@pytest.mark.real_time
+def test_slow_work_after_an_error_is_awaited(tmp_path):
+    result, (failure,) = launch(tmp_path, HANDLES_SLOWLY, "--ranks=2")
+    assert result.returncode == 0 and len(list(tmp_path.glob("*.done"))) == 3 * 2
+    assert failure["code"] == "exception" and "did not exit" not in failure["cause"]
+
+
+@pytest.mark.real_time
+def test_a_script_that_catches_its_error_goes_on(tmp_path):
+    _, failures = launch(tmp_path, GOES_ON)
+    assert (tmp_path / "thread-0.done").exists() and not failures
+
+
+def test_a_series_of_collectives_is_no_single_wait():
+    library = {"__name__": "torch.distributed.distributed_c10d"}
+    exec("def barrier(look):\n    return look(), look()", library)
+    for _ in range(2):
+        seen = library["barrier"](lambda: exit_wait(sys._getframe()))
+        assert seen == ((ExitWait.RANKS, True), (ExitWait.RANKS, False))
