@@ -2,7 +2,8 @@
 
 Hypothesis expects an example to take milliseconds, and tries hundreds after a failure. A job takes many
 seconds. So each result is remembered until the search ends, and a failing schedule is reduced here in a few
-jobs. The examples that Hypothesis tries afterwards are rejected, which tells it nothing false about them.
+jobs, and then confirmed. The examples that Hypothesis tries afterwards are rejected, which tells it nothing
+false about them.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import zlib
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
@@ -20,6 +21,9 @@ from msgspec.structs import replace
 
 from ftruntime.protocol.errors import ConfigError
 
+from ._confirmation import CONFIRMATIONS, confirmed
+from ._drawn import Scalable
+from ._situations import Situation
 from .errors import ScheduleError
 from .vocabulary import JobKilled
 
@@ -48,11 +52,19 @@ def inputs_of(words: Iterable[str], folder: Path) -> Hashable:
     return folder, tuple(checksums), frozenset(os.environ.items())
 
 
+def note_events(situations: Mapping[Any, int]) -> None:
+    """Let Hypothesis's statistics count the example for each situation that its job has met."""
+    for name, count in situations.items() if hypothesis.currently_in_test_context() else ():
+        if count:
+            hypothesis.event(f"met: {Situation(name).words}")
+
+
 class ScheduleRuns(Generic[Result]):
     """Runs the schedules of one search of Hypothesis, or of one call outside it.
 
     symptom:     returns something false for a result that has passed, and equal values for like failures
     jobs_a_run:  the most jobs that one schedule takes
+    doubt:       a line that says that the failure in the last result did not always come again, or ""
     """
 
     def __init__(self, symptom: Callable[[Result], object], jobs_a_run: int = 1) -> None:
@@ -64,6 +76,9 @@ class ScheduleRuns(Generic[Result]):
         self._results: dict[tuple[Hashable, Faults], Result | Exception] = {}
         self._smallest: dict[tuple[Hashable, Faults], Faults] = {}  # of each failure that was reduced
         self._failed_jobs: dict[Faults, Hashable] = {}  # of the examples in which the test has failed
+        self._doubts: dict[tuple[Hashable, Faults], str] = {}
+        self._scaled: dict[tuple[Hashable, Faults], Faults] = {}
+        self.doubt = ""
         if self._example is not None:
             _collect_constants()
 
@@ -74,6 +89,19 @@ class ScheduleRuns(Generic[Result]):
             return True
         has_reported = self._failed_jobs and last.is_final
         return bool(has_reported and not example.is_final)
+
+    def scaled(self, job: Hashable, faults: Faults, scale: Callable[[Scalable], Faults]) -> Faults:
+        """Return the faults to run for ``faults``. ``scale`` spreads those that were drawn without a bound
+        over the script. A replay gets the same as the first run."""
+        if not isinstance(faults, Scalable):
+            return tuple(faults)
+        # A test may give each example another command, as with a temporary folder.
+        for failed in self._failed_jobs.values():
+            if (failed, faults) in self._scaled:
+                return self._scaled[failed, faults]
+        if (job, faults) not in self._scaled:
+            self._scaled[job, faults] = scale(faults)
+        return self._scaled[job, faults]
 
     def result(
         self, job: Hashable, faults: Faults, run: Callable[[Faults], Result], reduces: bool = True
@@ -93,8 +121,11 @@ class ScheduleRuns(Generic[Result]):
         self._last = job, faults
         if self._symptom(self._run_once(job, faults, run)) and reduces:
             if (job, faults) not in self._smallest:
+                if self._failed_jobs:  # it may have failed in a reduction, where nothing has confirmed it
+                    hypothesis.assume(self._runs_left > 0)
                 self._smallest[job, faults] = self._reduce(job, faults, run)
             faults = self._smallest[job, faults]
+        self.doubt = self._doubts.get((job, faults), "")
         return self._run_once(job, faults, run)
 
     def _see_last_example(self) -> None:
@@ -122,7 +153,7 @@ class ScheduleRuns(Generic[Result]):
 
         def fails_alike(smaller: Faults) -> bool:
             if (job, smaller) not in self._results:
-                if self._runs_left <= 0:
+                if self._runs_left <= 2 * CONFIRMATIONS:
                     return False
                 self._runs_left -= 1
             try:
@@ -130,11 +161,28 @@ class ScheduleRuns(Generic[Result]):
             except (ConfigError, ScheduleError):  # which must not hide the failure
                 return False
 
-        return _smallest(faults, fails_alike)
+        def fails_again(some: Faults) -> bool:
+            self._runs_left -= 1
+            try:
+                return self._symptom(run(some)) == symptom
+            except (ConfigError, ScheduleError):
+                return False
+
+        def candidates() -> Iterator[Faults]:
+            yield earliest
+            # A bisection ends at the edge of a race, such as whether a replica returns before some step.
+            yield from [fewest] if self._runs_left >= 2 * CONFIRMATIONS else []
+            yield faults
+
+        fewest = _fewest(faults, fails_alike)
+        earliest = _earliest(fewest, fails_alike)
+        smallest, doubt = confirmed(candidates(), fails_again)
+        self._doubts[job, smallest] = doubt
+        return smallest
 
 
-def _smallest(faults: Faults, fails: Callable[[Faults], bool]) -> Faults:
-    """Leave out each fault that is not needed, and then find the earliest step of each by bisection."""
+def _fewest(faults: Faults, fails: Callable[[Faults], bool]) -> Faults:
+    """Leave out each fault that is not needed."""
     for index in reversed(range(len(faults))):
         if fails(fewer := faults[:index] + faults[index + 1 :]):
             faults = fewer
@@ -142,7 +190,13 @@ def _smallest(faults: Faults, fails: Callable[[Faults], bool]) -> Faults:
         kill = JobKilled(step=max(fault.step or 0 for fault in faults), point="compute.launch")
         if fails((kill,)):
             faults = (kill,)
-    for index in range(len(faults)):
+    return faults
+
+
+def _earliest(faults: Faults, fails: Callable[[Faults], bool]) -> Faults:
+    """Find the earliest step of each fault by bisection. One that waits for a start or a recovery must not
+    wait for a later step than the fault that causes it, so the last comes first."""
+    for index in reversed(range(len(faults))):
         lowest = 0
         while lowest < (faults[index].step or 0):
             step = (lowest + faults[index].step) // 2

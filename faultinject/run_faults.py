@@ -20,11 +20,14 @@ from .vocabulary import JOB_KINDS, KINDS, AnyFault, kind_of
 
 STEP_POINTS: Final = ("compute.launch", "compute.bucket", "round.measured", "apply.begin", "apply.done")
 COMMIT_POINTS: Final = ("round.reduced", "leader.voted", "store.commit")  # a leader reaches them in each step
+SUMMING_POINT: Final = "ring.ack"  # between the first bucket and the last (``live/_partial_sums.py``)
 WHOLE_JOB_KINDS: Final = ("all_replicas_crash", "job_killed", "all_replicas_raise")
 SAVE_POINTS: Final = tuple(PHASES["save"].split())
 SCHEDULER_KINDS: Final = ("notice", "launcher_killed")
 DISK_KINDS: Final = ("disk_full", "disk_slow")
-ENDS_A_REPLICA: Final = ("crash", "node_lost", "hang", *DEVICE_ERRORS)
+KILLS_A_RANK: Final = ("crash", "node_lost")  # at their point; a GPU fails only when it is next used
+KILLS_THE_JOB: Final = ("all_replicas_crash", "job_killed", "launcher_killed")
+ENDS_A_REPLICA: Final = (*KILLS_A_RANK, "hang", *DEVICE_ERRORS)
 # These act in the script's loop. A full disk at the last save rightly fails the job.
 ONLY_IN_STEPS: Final = ("hang", "all_replicas_raise", "disk_full", *DEVICE_ERRORS)
 LONGEST_S: Final = 45.0  # these seconds are real, unlike the simulator's
@@ -35,6 +38,7 @@ def _points(phase: str, *prefixes: str) -> tuple[str, ...]:
 
 
 START_POINTS: Final = _points("start", "start.", "store.")
+RESTART_POINTS: Final = _points("start", "start.", "store.register")  # which no running process reaches
 FETCH_POINTS: Final = _points("recovery", "fetch.", "install.")
 DONOR_POINTS: Final = _points("recovery", "donor.")
 RESTORE_POINTS: Final = _points("recovery", "restore.")
@@ -51,7 +55,8 @@ FAMILIES: Final = (
     SCHEDULER_KINDS,
     (*DISK_KINDS, "hang"),
 )
-DRAWN_KINDS: Final = tuple(kind for family in FAMILIES for kind in family)
+# A slow source acts only in a recovery, so it is drawn only with one (``_aims.py``).
+DRAWN_KINDS: Final = (*(kind for family in FAMILIES for kind in family), "donor_slow")
 
 
 def families_for(shape: JobShape, kinds: Sequence[str] = DRAWN_KINDS) -> list[list[str]]:
@@ -63,8 +68,8 @@ def families_for(shape: JobShape, kinds: Sequence[str] = DRAWN_KINDS) -> list[li
 def draw_faults(
     r: Random, planned: Sequence[tuple[str, int]], shape: JobShape, gpus: Sequence[int] = ()
 ) -> tuple[AnyFault, ...]:
-    """Draw a fault for each (kind, step) of ``planned``. The step applies unless it hits a start or a
-    recovery. A GPU fails only at one of the positions ``gpus``, if given."""
+    """Draw a fault for each (kind, step) of ``planned``. One that hits a start or a recovery gets the
+    step of the fault before it. A GPU fails only at one of the positions ``gpus``, if given."""
     faults: list[AnyFault] = []
     for kind, step in planned:
         faults.append(draw_fault(r, kind, step, shape, gpus, faults[-1] if faults else None))
@@ -84,14 +89,19 @@ def draw_fault(
     has_target = kind in (*ENDS_A_REPLICA, *NETWORK_KINDS, "pause", "disk_full")
     at_leader = not has_target or fields.get("rank", (0, 1))[1] == 0
     phases: list[tuple[str, ...]] = [STEP_POINTS + COMMIT_POINTS]
+    earlier: Any = after
+    is_first_start = after is not None and (after.step or 0) <= 1
     if after is not None and kind not in ONLY_IN_STEPS:
-        phases = [START_POINTS, *phases, SAVE_POINTS, *_recovery_from(after, shape)]
+        recovery = _recovery_from(after, shape)
+        start = [START_POINTS] if is_first_start else [RESTART_POINTS] if recovery else []
+        phases = [*start, *phases, SAVE_POINTS, *recovery]
     point = r.choice([point for point in r.choice(phases) if at_leader or POINTS[point].where == "rank"])
-    if "rank" in fields and point in FETCH_POINTS + DONOR_POINTS:
-        recovering = cast(Any, after).rank[0]
-        fields["rank"] = (recovering + (point in DONOR_POINTS)) % shape.replicas, fields["rank"][1]
-    if point not in STEP_POINTS + COMMIT_POINTS + SAVE_POINTS:
-        step = 0  # a new process counts from there until it has a state
+    if point in START_POINTS and is_first_start:
+        step = 0
+    elif point not in STEP_POINTS + COMMIT_POINTS + SAVE_POINTS:
+        step = earlier.step
+        if "rank" in fields and kind_of(earlier) in ENDS_A_REPLICA:
+            fields["rank"] = (earlier.rank[0] + (point in DONOR_POINTS)) % shape.replicas, fields["rank"][1]
     return cast(AnyFault, (KINDS | JOB_KINDS)[kind](step=step, point=point, **fields))
 
 

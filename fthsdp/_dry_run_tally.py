@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from emulator.rehearsal.summary import FILE, LIGHT_MODEL, untested
+from faultinject._situations import unmet_line
 
 
 def tally(folder: Path) -> Iterator[str]:
@@ -26,6 +27,10 @@ def tally(folder: Path) -> Iterator[str]:
                 f"{verdict} ({count} of {len(runs)} runs)" for verdict, count in sorted(verdicts.items())
             )
             yield f"  {name:<25}{', '.join(counts)}"
+        met: Counter[str] = Counter()
+        for run in runs:
+            met.update(run["check"].get("situations", {}))
+        yield from (f"  {line}" for line in unmet_line(met))
         parts = {each["part"] for run in runs for each in run["substituted"]}
         model = ["your model on placeholder ranks"] if LIGHT_MODEL in parts else []
         yield f"  Not tested: {', '.join([*untested(parts), *model])}"

@@ -9,14 +9,18 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from faultinject import Schedule, dump, dumps, kind_of
-from faultinject._schedule_runs import ScheduleRuns, inputs_of
+from faultinject._drawn import Scalable, leaving_room
+from faultinject._schedule_runs import ScheduleRuns, inputs_of, note_events
+from faultinject._situations import Course
 from faultinject.live.injector import struck_file
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
@@ -53,6 +57,7 @@ class DryRun:
         self._jobs = 0
         self._runs: ScheduleRuns[Outcome] | None = None
         self._unprovoked: Outcome | None = None  # of a job that has failed before its first fault
+        self._courses: dict[Hashable, Course] = {}
 
     def __call__(
         self,
@@ -89,14 +94,23 @@ class DryRun:
         if self._runs is None or self._runs.is_over():
             self._runs = ScheduleRuns(_symptom)
         self._unprovoked = None
+        job = shape, words, inputs_of(words, Path.cwd())
+        scaled = self._runs.scaled(job, schedule.faults, partial(self._scaled, job))
         summary, failure = self._runs.result(
-            (shape, words, inputs_of(words, Path.cwd())),
-            tuple(schedule.faults),
-            lambda faults: self._unprovoked or self._run(replace(schedule, faults=faults), words),
+            job, scaled, lambda faults: self._unprovoked or self._run(replace(schedule, faults=faults), words)
         )
         if failure:
-            raise AssertionError(failure)
+            raise AssertionError("\n".join(filter(None, (failure, self._runs.doubt))))
+        checked = summary.get("check") or {}
+        if course := checked.get("course"):
+            self._courses.setdefault(job, msgspec.convert(course, Course))
+        note_events(checked.get("situations", {}))
         return summary
+
+    def _scaled(self, job: Hashable, drawn: Scalable) -> tuple[Any, ...]:
+        """Spread ``drawn`` over the script, once an earlier job has shown its length."""
+        course = self._courses.get(job)
+        return leaving_room(drawn.scaled(course), course) if course else tuple(drawn)
 
     def _run(self, schedule: Schedule, words: tuple[str, ...]) -> Outcome:
         folder = Path(tempfile.mkdtemp(prefix="run-", dir=self._folder))

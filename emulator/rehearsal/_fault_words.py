@@ -64,6 +64,7 @@ WHEN: Final = {
     **dict.fromkeys(RESTORE_POINTS, "while a checkpoint is loaded"),
     "compute.launch": "before the forward pass",
     "compute.bucket": "in the backward pass",
+    "ring.ack": "during the all-reduce",
     "round.reduced": "after the all-reduce",
     "round.measured": "before the commit",
     "leader.voted": "during the commit",

@@ -7,28 +7,42 @@ from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
 
-from faultinject import POINTS, AnyFault, JobShape, kind_of, load, ranks_of, run_faults, vocabulary
+from msgspec.structs import replace
+
+from faultinject import POINTS, AnyFault, JobShape, kind_of, load, ranks_of, vocabulary
+from faultinject.live._slow_fetch import LAG_STEPS
 from faultinject.live.effects import EFFECTS, NETWORK_KINDS, STORE_KINDS
 from faultinject.live.injector import struck_file as struck_file
 from faultinject.run_faults import (
+    COMMIT_POINTS,
     DISK_KINDS,
     DRAWN_KINDS,
     ENDS_A_REPLICA,
+    FETCH_POINTS,
+    KILLS_A_RANK,
     OCCASIONAL_POINTS,
+    RESTART_POINTS,
     SCHEDULER_KINDS,
+    START_POINTS,
     WHOLE_JOB_KINDS,
+    draw_fault,
     families_for,
 )
 from faultinject.run_faults import STEP_POINTS as STEP_POINTS
 from ftruntime.protocol.errors import ConfigError
 
-JOB_KINDS = ("node_lost", *WHOLE_JOB_KINDS, *SCHEDULER_KINDS)
+ENDS_THE_JOB = (*WHOLE_JOB_KINDS, *SCHEDULER_KINDS)
+JOB_KINDS = ("node_lost", *ENDS_THE_JOB)
 KINDS = (*EFFECTS, *JOB_KINDS, *DISK_KINDS)
 RANK_KINDS = (*ENDS_A_REPLICA, "pause")  # each ends at most one life of each replica that it hits
 # The rank at which one of these begins must run the program, and so cannot be folded.
 GPU_KINDS = tuple(kind for kind in EFFECTS if kind not in ("crash", "pause", *NETWORK_KINDS, *STORE_KINDS))
 STEPS_APART = 3
+RECOVERED_STEP = 5  # a replica that is lost in step 1 replays steps 2 to 4
+# After these the others may commit the step, so that the loss of a replica shows only in the next.
+SPARING_POINTS = (*COMMIT_POINTS, "round.measured", "apply.begin")
 SCHEDULE = "schedule.json"  # in the job's folder
+DRAWN = "drawn-faults"  # beside it, for other hosts: how many of the faults are random
 
 
 def read_faults(file: Path | None, shape: JobShape) -> tuple[AnyFault, ...]:
@@ -45,7 +59,11 @@ def missed_occasions(folder: Path, faults: Sequence[AnyFault]) -> list[int]:
     """Return the indices of the faults that waited in vain for a save or a recovery, while another fault was
     injected. That one may have changed who saves or recovers, so the run does not fail for these."""
     missed = [index for index in range(len(faults)) if not has_struck(folder, index)]
-    return [at for at in missed if faults[at].point in OCCASIONAL_POINTS and len(missed) < len(faults)]
+    return [at for at in missed if _is_occasional(faults[at]) and len(missed) < len(faults)]
+
+
+def _is_occasional(fault: AnyFault) -> bool:
+    return fault.point in OCCASIONAL_POINTS or (fault.point in RESTART_POINTS and bool(fault.step))
 
 
 def check_faults(faults: Sequence[AnyFault], has_nodes: bool = False) -> None:
@@ -90,11 +108,30 @@ def draw_faults(
     count: int, seed: int, shape: JobShape, gpus: Sequence[int] = (), kinds: Sequence[str] = DRAWN_KINDS
 ) -> tuple[AnyFault, ...]:
     """Return ``count`` random faults for a job whose script runs at the positions ``gpus``, or else anywhere.
-    The first always takes one replica out, so that every run has a catch-up."""
+    The first always takes one replica out, and the others leave it the time for a long recovery."""
     draw = random.Random(seed)
     families = families_for(shape, kinds)
     firsts = [family for family in families if family[0] in ENDS_A_REPLICA]
     drawn = [draw.choice(draw.choice(families if index else firsts)) for index in range(count)]
-    return run_faults.draw_faults(
-        draw, [(kind, 1 + STEPS_APART * i) for i, kind in enumerate(drawn)], shape, gpus
-    )
+    faults: list[AnyFault] = []
+    recovered = RECOVERED_STEP if shape.replicas > 1 else 0
+    for index, kind in enumerate(drawn):
+        # The last replay goes on while the next step begins.
+        step = max(1 + STEPS_APART * index, recovered + (kind in ENDS_THE_JOB)) if index else 1
+        fault = draw_fault(draw, kind, step, shape, gpus, faults[-1] if faults else None)
+        if not index and fault.point in SPARING_POINTS:
+            fault = replace(fault, step=0)
+        elif index and (fault.step or 0) < recovered and fault.point not in START_POINTS:
+            if _leaves_a_source(fault, shape):
+                recovered += LAG_STEPS + 1  # the recovery may begin anew
+            else:
+                fault = draw_fault(draw, kind, step, shape, gpus)
+        faults.append(fault)
+    return tuple(faults)
+
+
+def _leaves_a_source(fault: AnyFault, shape: JobShape) -> bool:
+    """Return whether some replica that holds the state lives through ``fault``, which hits a recovery."""
+    if kind_of(fault) in KILLS_A_RANK:
+        return fault.point in FETCH_POINTS or shape.replicas > 2
+    return kind_of(fault) not in ENDS_THE_JOB

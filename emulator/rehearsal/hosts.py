@@ -29,7 +29,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from ..gpu.models import COMPUTE_BYTES, MIB, parse_gpus
 from ._attempts import Attempts
-from .faults import SCHEDULE, read_faults
+from .faults import DRAWN, SCHEDULE, read_faults
 from .scheduler import keep_job
 from .settings import LIGHT_PER_PROCESS, Rehearsal, faults_and_ranks
 
@@ -91,6 +91,7 @@ class Hosts(msgspec.Struct, frozen=True):
             nodes=self.nodes,
             has_nodes=True,
             unfold=self.unfold,
+            drawn=read_note(folder / DRAWN, int) or 0,
         )
 
 
@@ -142,6 +143,8 @@ def set_up(
     if not is_same and folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} holds something other than this dry run: delete it, or change --folder")
     write_note(folder / FILE, hosts)
+    if drawn:
+        write_note(folder / DRAWN, drawn)
     if faults:
         dump(Schedule(job=shape, faults=faults), folder / SCHEDULE)
     return own, rehearsal

@@ -1,8 +1,8 @@
 """Makes a job on mock GPUs last until each replica that a fault has struck has trained again.
 
 Steps on mock GPUs take much less time than a restart, so the survivors would finish first. Their leaders
-therefore delay their votes while a replica starts or fetches the state. If the steps still run out, they move
-the job's end, as a restart with more steps does.
+therefore delay their votes while a replica starts or fetches the state, except in the first steps of a slow
+transfer. If the steps still run out, they move the job's end, as a restart with more steps does.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import psutil
 
 from faultinject.live.driver import StrikingDriver
 from faultinject.live.injector import PHASE_POINTS
-from faultinject.run_faults import COMMIT_POINTS, STEP_POINTS
+from faultinject.run_faults import COMMIT_POINTS, STEP_POINTS, SUMMING_POINT
 from ftruntime.launch.orders.head_change import HeadChange
 from ftruntime.protocol.blame import is_stalled
 from ftruntime.protocol.errors import ConfigError
@@ -35,6 +36,7 @@ from .settings import Rehearsal
 
 POLL_S: Final = 0.05
 EXTRA_STEPS: Final = 20  # at most, for each fault
+SCRIPT_STEPS: Final = "lives/script-steps"
 PACED: Final = Substitute("the pace of steps", "survivors waited while a replica restarted")
 
 
@@ -55,6 +57,8 @@ class Pacing:
         self._fault_is_due = self._awaits_fault()
         self._noted_round = 0
         self._whole_steps = 0  # the newest commits in a row that all replicas have trained
+        if until and rehearsal.faults:
+            (rehearsal.folder / SCRIPT_STEPS).write_text(str(until))
 
     def note_commits(self) -> None:
         """Write the commits that this leader has newly seen, from which the recoveries are shown."""
@@ -131,17 +135,23 @@ class Pacing:
             ):
                 return f"replica {replica} has not left the failed round {penalty.failed}"
         catcher = head.plan.catcher(record.member)
+        if self._driver.slow_fetch.lags(head, catcher):
+            return ""
         if catcher and catcher.fetch and (record.held.step < catcher.fetch.step or record.holds(NO_STATE)):
             return f"replica {replica} has not fetched the state of step {catcher.fetch.step}"
+        if catcher and catcher.fetch and record.fetching and record.held.step < head.plan.base.step:
+            return f"replica {replica} has not replayed step {record.held.step}"
         return ""
 
     def _awaits_fault(self) -> bool:
-        """Return whether a fault in one of the script's steps has yet to strike."""
+        """Return whether a random fault in a step, or another in one of the script's, has yet to strike."""
         rehearsal = self._rehearsal
+        given = len(rehearsal.faults) - rehearsal.drawn
         return any(
-            (fault.step or 0) < self._until and not has_struck(rehearsal.folder, index)
+            ((fault.step or 0) < self._until or index >= given) and not has_struck(rehearsal.folder, index)
             for index, fault in enumerate(rehearsal.faults)
-            if PHASE_POINTS.get(fault.phase or "", fault.point) in (*STEP_POINTS, *COMMIT_POINTS)
+            if PHASE_POINTS.get(fault.phase or "", fault.point)
+            in (*STEP_POINTS, *COMMIT_POINTS, SUMMING_POINT)
         )
 
     def _lacks_usual_steps(self, head: Head) -> bool:
@@ -164,6 +174,14 @@ class Pacing:
         driver = self._driver
         at = Connect(str(driver.settings.store), driver.config.job, driver.settings.token)
         HeadChange(driver.loop, at, _one_more_step, lambda outcome: vote(), driver.config.timeouts.chunk)
+
+
+def script_steps(folder: Path) -> int:
+    """Return the last step that the script has asked for, which the job may have passed, or 0."""
+    try:
+        return int((folder / SCRIPT_STEPS).read_text())
+    except (OSError, ValueError):  # a kill may have emptied the file
+        return 0
 
 
 def _one_more_step(head: Head) -> Head:

@@ -8,12 +8,15 @@ from faultinject.live.driver import StrikingDriver
 from ftruntime.driver.handlers import wait_reports
 from ftruntime.protocol import events as e
 from ftruntime.protocol.effects import Note
+from ftruntime.protocol.plan import Catcher
 
 from ._load_meter import LoadMeter
 from ._start_phase import Phase, own_phase
 from .light_ranks import LightProcesses, Pass
 from .pacing import Pacing
 from .striking import RehearsalInjector
+
+LONG_RECOVERY = "lives/long-recovery"  # appears when a replica trains again after one
 
 
 class RehearsedDriver(StrikingDriver):
@@ -41,6 +44,17 @@ class RehearsedDriver(StrikingDriver):
             self._meter = LoadMeter(self.rehearsal, self.settings, [self.address[1]])
             self._meter.follow(self)
         super().start(until)
+
+    def has_slow_source(self, catcher: Catcher) -> bool:
+        """Random faults have one long recovery at least."""
+        lacks_one = self.rehearsal.drawn and not (self.rehearsal.folder / LONG_RECOVERY).exists()
+        return bool(lacks_one) or super().has_slow_source(catcher)
+
+    def reached(self, name: str) -> None:
+        if name == "compute.launch" and self.slow_fetch.has_lagged:
+            self.slow_fetch.has_lagged = False
+            (self.rehearsal.folder / LONG_RECOVERY).touch()
+        super().reached(name)
 
     def tell_light_ranks(self, message: Pass | e.Pause) -> None:
         if self._light is not None:

@@ -14,12 +14,15 @@ from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address
+from ftruntime.protocol.plan import Catcher
 from ftruntime.protocol.store import Cas, CasDone, Put
 from ftruntime.wire import Frame, Loop
 from ftruntime.wire.frames import HEADER
 
 from ..recognise import point_of_effect, point_of_event
 from ..shape import JobShape
+from . import _partial_sums
+from ._slow_fetch import SlowFetch
 from .effects import CLOCK_KINDS, slowdown
 from .injector import Injector
 from .network import STORE, DelayLines, Network, transfer_s
@@ -84,6 +87,8 @@ class StrikingDriver(PointedDriver):
         shape = JobShape(replicas=self.config.replicas, ranks_per_replica=self.config.ranks_per_replica)
         self.network = Network(injector, shape)
         self._delayed = DelayLines(self.loop)
+        self._partial_sums = _partial_sums.PartialSums(self, injector)
+        self.slow_fetch = SlowFetch(self, self.has_slow_source)
         if any(fault.kind in CLOCK_KINDS for fault in injector.faults.values()):
             FaultyClock(injector, self.loop)
         links: Any = self.links
@@ -93,7 +98,20 @@ class StrikingDriver(PointedDriver):
         self._handlers[f.SendRange] = self._send_range
 
     def reached(self, name: str) -> None:
-        self.injector.reached(name, self.device.state.step)
+        if not (name == _partial_sums.POINT and self._partial_sums.is_on):
+            self.injector.reached(name, self.device.state.step)
+
+    def has_slow_source(self, catcher: Catcher) -> bool:
+        """Return whether the state transfer to ``catcher`` is to last several steps."""
+        slow = (fault for _, fault, age_s in self.injector.struck("donor_slow") if age_s < fault.duration)
+        replicas = {fault.rank[0] if fault.rank else fault.replica for fault in slow}
+        return any(donor.replica in replicas for donor in catcher.donors)
+
+    def _carry_out(self, effects: Sequence[f.Effect]) -> None:
+        for effect in effects:
+            carry_out = partial(super()._carry_out, [effect])
+            if not self.slow_fetch.holds(effect, carry_out):
+                carry_out()
 
     @property
     def delays(self) -> bool:
@@ -114,7 +132,8 @@ class StrikingDriver(PointedDriver):
     def _transfer(self, send: Callable[..., None], to: Address, frame: Frame, bulk: bool = False) -> None:
         factor = slowdown(self.injector, "link")
         size = frame.size
-        if bulk and self.injector.faults and (range_bytes := _range_bytes(frame)):
+        range_bytes = _range_bytes(frame) if bulk and self.injector.faults else 0
+        if range_bytes:
             size = max(size, range_bytes)
             factor *= math.prod(fault.factor for fault in self.injector.active("donor_slow"))
             if self.injector.take("corrupt_range"):
@@ -128,7 +147,8 @@ class StrikingDriver(PointedDriver):
         # A payload lands in memory that the receiver has set aside for it once.
         is_doubled = len(frame.views) == 1 and self.network.duplicates(self.address, to)
         for each in (frame, frame.again()) if is_doubled else (frame,):
-            self._delayed.put(to, delay_s, partial(send, to, each, bulk))
+            # Nothing queues behind the state, so that a slow source delays no step.
+            self._delayed.put((to, bool(range_bytes)), delay_s, partial(send, to, each, bulk))
 
     def _name(self, name: Callable[..., None], peer: int, life: int, number: int, card: bytes = b"") -> None:
         """Delay a peer's new card like its messages, or a partition would look like a broken all-reduce."""
@@ -145,7 +165,8 @@ class StrikingDriver(PointedDriver):
 
     def handle(self, event: e.Event) -> None:
         if not isinstance(event, e.StoreAnswer | e.Watched):
-            super().handle(event)
+            if not self.slow_fetch.holds(event, partial(super().handle, event)):
+                super().handle(event)
         elif not (isinstance(event, e.StoreAnswer) and self._is_lost(event.answer)):
             delay_s = self.network.delay_s(STORE, self.address)
             self._delayed.put("from the store", delay_s, partial(super().handle, event))

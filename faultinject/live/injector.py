@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import Any, Final
 
 START: Final = "launcher.start"  # the point at which a rank's process begins
+# These begin the names of the points that a new process reaches before it has the job's state.
+STATELESS: Final = (START, "store.register", "start.", "fetch.", "restore.", "install.")
 HOST_RANKS: Final = 8  # as a schedule counts them
 PHASE_POINTS: Final = {
     "plan": "compute.launch",
@@ -99,15 +101,31 @@ class Injector:
         self._effects = effects
         self._device_fault = ""
         self._doomed_by: Written | None = None
+        self._unarmed = {index for index, fault in self.faults.items() if _waits_for_job(fault)}
 
     # -- onset ---------------------------------------------------------------------------------
 
     def reached(self, point: str, step: int, operation: int = 0) -> None:
         """Inject the faults that are due at ``point`` of ``step``. All are first recorded as injected,
         because one of them may end the process."""
+        self._arm(step)
         due = self.due(point, step, operation)
         for fault in [fault for index, fault in due if self.claim(index, point, step, self.part(index))]:
             self._effects[fault.kind](self, fault)
+
+    def _arm(self, step: int) -> None:
+        """Tell later processes that the job has reached the step of a fault in a start or a recovery. They
+        count from 0 until they have a state."""
+        for index in [index for index in self._unarmed if index in self.faults]:
+            if step >= self.faults[index].step:
+                struck_file(self.folder, index, "armed").touch()
+                self._unarmed.discard(index)
+
+    def _has_reached(self, index: int, step: int) -> bool:
+        fault = self.faults[index]
+        if step >= (fault.step or 0):
+            return True
+        return _waits_for_job(fault) and struck_file(self.folder, index, "armed").exists()
 
     def due(self, point: str, step: int, operation: int = 0) -> Iterator[tuple[int, Written]]:
         """Yield the faults that would strike this process at ``point``, with their indices.
@@ -120,7 +138,7 @@ class Injector:
                 is_due = point != START and time.monotonic() >= self.started_s + at_s
             else:
                 own_point = PHASE_POINTS.get(fault.get("phase", ""), fault.get("point"))
-                is_due = point == own_point and step >= (fault.step or 0)
+                is_due = point == own_point and self._has_reached(index, step)
             if is_due and (fault.operation or 0) == operation and self.begins_here(index):
                 if not struck_file(self.folder, index, self.part(index)).exists():
                     yield index, fault
@@ -228,6 +246,11 @@ class Injector:
     def store(self) -> int | None:
         """Return the process id of the job's store, if it runs."""
         return store_of(self.launcher())
+
+
+def _waits_for_job(fault: Written) -> bool:
+    point = PHASE_POINTS.get(fault.get("phase", ""), fault.point or "")
+    return bool(fault.step) and point.startswith(STATELESS)
 
 
 def store_of(launcher: int) -> int | None:

@@ -7,7 +7,7 @@ import json
 import os
 import sqlite3
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -112,12 +112,13 @@ def limit_convergence(result: dict[str, Any], verdict: str, checked_on: str) -> 
             result["not_exercised"] = list(dict.fromkeys([*result["not_exercised"], "convergence"]))
 
 
-def judge(folder: Path) -> Verdict:
-    """Check the journals of the job in ``folder``. Raises UserError if they cannot be read."""
+def judge(folder: Path, watch: Callable[[Iterator[Entry]], Iterator[Entry]] = iter) -> Verdict:
+    """Check the journals of the job in ``folder``, whose entries pass through ``watch``. Raises UserError if
+    they cannot be read."""
     gc.disable()  # entries are many and have no cycles: to look for some would take longer than all the rest
     seen = _Seen()
     try:
-        result = check(seen.watch(streamed_log(folder)))
+        result = check(seen.watch(watch(streamed_log(folder))))
     except sqlite3.Error as error:
         raise UserError(
             f"the event logs cannot be sorted: {error}; let TMPDIR name a folder with room"

@@ -22,6 +22,7 @@ from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
 from emulator.rehearsal._load_bounds import measured_load
 from emulator.rehearsal._shared_gpus import shared_usages
+from emulator.rehearsal._situations import reach_of
 from emulator.rehearsal.faults import has_struck, missed_occasions, victims
 from emulator.rehearsal.full_scale import write_emulation
 from emulator.rehearsal.memory_fit import Fit, mock_error, usages_in
@@ -39,6 +40,7 @@ from emulator.rehearsal.report import (
 )
 from emulator.rehearsal.settings import Rehearsal
 from faultinject import kind_of
+from faultinject._situations import Recogniser, unmet_line
 from faultinject.run_faults import SAVE_POINTS
 from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
@@ -182,13 +184,14 @@ def check_job(rehearsal: Rehearsal, status: int) -> Checked:
     if rehearsal.command and summary.largest_sizes(reports) is None:  # a launcher has no command
         raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")
     click.echo("Checking the event logs", err=True)
-    verdict = judge(folder)
+    recogniser = Recogniser()
+    verdict = judge(folder, recogniser.watch)
     if rehearsal.folded:
         verdict.caveats.append(
             "placeholder ranks have no data loader, so only the indices of their samples were checked"
         )
     verdict.caveats.extend(_missed(rehearsal))
-    result = verdict.as_json()
+    result = verdict.as_json() | reach_of(rehearsal, recogniser)
     _name_witnesses(result, reports)
     with (folder / REPORT).open("w") as file, contextlib.redirect_stdout(file):
         verdict.show(result["guarantees"])
@@ -277,7 +280,7 @@ def conclude(
         _story.event_lines(folder) or ["No fault was injected."],
         chart,
         _table(rows, sys.maxsize),
-        notes,
+        [*notes, *(unmet_line(checked.result.get("situations", {})) if checked.result else ())],
         ["Details:", *map(one_line, (*details, *summary.parts(rehearsal, reports)))],
         ["The check of the event logs alone:", file.read_text()] if checked.result else [],
     )

@@ -11,7 +11,8 @@ import hypothesis
 import pytest
 
 from faultinject import Schedule, ScheduleError
-from faultinject._schedule_runs import ScheduleRuns, inputs_of, is_bad_input
+from faultinject._drawn import Scalable
+from faultinject._schedule_runs import ScheduleRuns, inputs_of, is_bad_input, note_events
 from ftruntime.protocol.errors import ConfigError
 
 from ._schedules import ScheduledTest, command_for, failure_of, summary_of
@@ -73,9 +74,11 @@ class CrashTester:
             folder=Path(folder).resolve(),
         )
         if isinstance(faults, Schedule):
-            report = self._try_drawn(job, read_case(faults) if faults.faults else (), check)
+            report = self._try_drawn(job, _read(faults.faults), check)
         elif faults is not None and hypothesis.currently_in_test_context():
-            report = self._try_drawn(job, read_case(faults), check)
+            report = self._try_drawn(
+                job, faults if isinstance(faults, Scalable) else read_case(faults), check
+            )
         else:
             given = cases if faults is None else [read_case(faults)]
             with contextlib.closing(CrashTest(job, self.servers, self._say)) as test:
@@ -96,12 +99,16 @@ class CrashTester:
             self._runs = ScheduleRuns(_symptom, jobs_a_run=2)  # a stall counts only in two tries
         key = job, inputs_of([*job.command, *job.reference], job.folder)
 
-        def run(faults: Case) -> Report:
+        def test() -> ScheduledTest:
             if key not in self._tests:
                 self._tests[key] = ScheduledTest(job, self.servers, self._say)
-            return self._tests[key].run(faults)
+            return self._tests[key]
 
-        report = self._runs.result(key, case, run, reduces=check)
+        case = self._runs.scaled(key, case, lambda drawn: drawn.scaled(test().course()))
+        report = self._runs.result(key, case, lambda faults: test().run(faults), reduces=check)
+        for failure in report.failures:
+            failure.doubt = self._runs.doubt
+        note_events(report.situations)
         if report.is_vacuous and not _symptom(report) and hypothesis.currently_in_test_context():
             # A drawn fault may find nothing to act on, such as a disk that is full between two saves.
             # Hypothesis then draws another example.
@@ -117,6 +124,12 @@ class CrashTester:
     def close(self) -> None:
         with contextlib.closing(self.servers):
             self._end_search()
+
+
+def _read(faults: Sequence[Any]) -> Case:
+    if isinstance(faults, Scalable):
+        return faults
+    return read_case(faults) if faults else ()
 
 
 def _symptom(report: Report) -> object:

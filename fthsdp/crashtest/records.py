@@ -20,6 +20,7 @@ ENOUGH: Final = "enough"  # this file appears when the job has trained the steps
 READ_FAILED: Final = "read-failed"  # this one when a Trainer could not restore a checkpoint
 HOLD: Final = "hold"  # while this file exists an operator is at work, and the job's steps wait for that
 REPAIRED: Final = "repaired"  # this one appears when the operator has removed what keeps a replica away
+RETURNED: Final = "returned"  # a replica touches this one when it has started
 AWAITED_STEPS: Final = 8  # that a Trainer slows down while a replica is away
 SKETCH: Final = 8  # numbers in the sketch of a tensor
 HOME: Final = "home"  # the job's home folder, which looks like the user's
@@ -47,6 +48,7 @@ class ProbeSettings:
     known:      maps a digest of a rank's weights to the step that began with them in the undisturbed job
     warm_up:    the number of steps that the undisturbed job threw away before it began to train
     grouped:    optimizers that step once each count as one update, even with backward passes between them
+    last_step:  the number of steps after which the undisturbed job ended by itself, or 0
     """
 
     folder: str
@@ -62,6 +64,7 @@ class ProbeSettings:
     known: dict[str, int] = field(default_factory=dict)
     warm_up: int = 0
     grouped: bool = True
+    last_step: int = 0
 
 
 class Summary(NamedTuple):

@@ -23,6 +23,7 @@ class FailedCase:
     replay:  a command that runs it again
     alike:   the other cases in which the same things went wrong
     chart:   the lines that draw its replicas by steps
+    doubt:   a line that says that the failure did not always come again, or ""
     """
 
     case: str
@@ -31,6 +32,7 @@ class FailedCase:
     replay: str
     alike: list[str] = field(default_factory=list)
     chart: list[str] = field(default_factory=list)
+    doubt: str = ""
 
     def lines(self) -> Iterator[str]:
         yield f"FAILED: {self.case}"
@@ -39,6 +41,8 @@ class FailedCase:
         yield from (f"  same failure: {case}" for case in self.alike)
         yield f"  the job's output: {self.output}"
         yield f"  replay: {self.replay}"
+        if self.doubt:
+            yield f"  {self.doubt}"
 
 
 class Result(NamedTuple):
@@ -66,6 +70,7 @@ class Report:
     after_restart: the part of ``exercised`` in steps whose state a replica had restored or caught up to
     uncompared: the steps of ``recovered`` whose gradients were compared with no other run's, by the reason
     left_out:   what the job runs on GPUs, but the test has not run
+    situations: for each hard situation that the job can meet, the number of cases that have met it
     """
 
     steps: int = 0
@@ -88,6 +93,7 @@ class Report:
     after_restart: Counter[Aspect] = field(default_factory=Counter)
     uncompared: Counter[str] = field(default_factory=Counter)
     left_out: set[str] = field(default_factory=set)
+    situations: Counter[str] = field(default_factory=Counter)
 
     @property
     def is_vacuous(self) -> bool:
@@ -131,6 +137,7 @@ class Report:
         self.after_restart += other.after_restart
         self.uncompared += other.uncompared
         self.left_out |= other.left_out
+        self.situations.update(other.situations)  # unlike ``+=``, it keeps the zeros
         self.unjudged = sorted({*self.unjudged, *other.unjudged})
         self.own_errors += other.own_errors
         self.failed |= other.failed

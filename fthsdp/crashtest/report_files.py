@@ -44,6 +44,7 @@ def as_json(report: Report, error: str = "") -> str:
         "steps": report.steps,
         "steps_after_faults": report.recovered,
         "lines": lines,
+        "situations": dict(report.situations),
         "cases": [_case(result) for result in _results(report)],
         "not_compared": report.unjudged + report.unjudged_exports,
         "notes": [*report.gaps(), *report.notes],

@@ -17,10 +17,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from faultinject import kind_of
+from faultinject._confirmation import confirmed
 from faultinject.check import check_fault
 from ftruntime.protocol.errors import ConfigError
 
 from ._chart import chart_of
+from ._situations import course_of, met_in
 from .compare import Comparison
 from .faults import Case, Menu, as_json, describe
 from .findings import Aspect, Finding, matches
@@ -63,6 +65,7 @@ class CaseOutcome(NamedTuple):
     run: Run
     verdict: Verdict
     own_error: str = ""  # The verdict is then empty.
+    doubt: str = ""  # as in ``FailedCase``
 
     @property
     def aspects(self) -> frozenset[Aspect]:
@@ -212,6 +215,8 @@ class CrashTest:
         again = [self._execute_undisturbed(self.job, seed=n, **self._probes) for n in range(1, runs)]
         self._undisturbed = [first, *again]
         self._learn_from_undisturbed()
+        self.course = course_of(first, self.judge.expected, self.menu().shape)
+        self._probes["last_step"] = 0 if cut else len(steps)
         if findings := self.judge_run(self._undisturbed[-1]).findings:
             if own := _own_error(self._undisturbed[-1]):
                 raise NotTested(f"{shlex.join(self.job.command)} was {own}")
@@ -356,6 +361,7 @@ class CrashTest:
                 self.report.failures[-1].alike = [
                     case for case in alike[symptoms] if case != outcome.describe()
                 ]
+                self.report.failures[-1].doubt = outcome.doubt
                 self.report.failed |= outcome.aspects
 
     def _recoveries(self, case: Case) -> set[object]:
@@ -397,6 +403,8 @@ class CrashTest:
         if not outcome.aspects:  # or else its findings say why
             report.uncompared += verdict.uncompared
         report.left_out |= _left_out(outcome.run)
+        met = met_in(outcome.run, self.course, self.judge.expected.trainer is not None)
+        report.situations.update({each.value: min(count, 1) for each, count in met.items()})
         report.allow(verdict.allowed)
         report.note_harmless(verdict.harmless)
         replay = self.replay_command(outcome.case)
@@ -415,6 +423,7 @@ class CrashTest:
 
     def _shrunk(self, outcome: CaseOutcome, menu: Menu) -> CaseOutcome:
         self._say(f"shrinking the failed case to a simpler one: {describe(outcome.case)}")
+        first = outcome
         tried = {outcome.case}
         while len(tried) <= SHRINK_RUNS and not outcome.run.submissions[-1].stalled:
             case = next((case for case in menu.simpler(outcome.case) if case not in tried), None)
@@ -423,7 +432,15 @@ class CrashTest:
             tried.add(case)
             if (simpler := self.try_case(case)).symptoms == outcome.symptoms:
                 outcome = simpler
-        return outcome
+        if outcome is first:
+            return outcome
+
+        def fails_again(again: Case) -> bool:
+            return self.try_case(again).symptoms == first.symptoms
+
+        # The simpler case may have failed by an accident of timing.
+        kept, doubt = confirmed((outcome.case, first.case), fails_again)
+        return (outcome if kept == outcome.case else first)._replace(doubt=doubt)
 
     def _fail(self, what: str, findings: list[Finding], run: Run, case: Case = ()) -> None:
         chart = chart_of(run, self.judge.expected, findings) if case else []

@@ -15,13 +15,16 @@ import psutil
 import torch
 
 from faultinject.live import effects
+from faultinject.live._slow_fetch import LAG_STEPS
 from faultinject.live.driver import StrikingDriver
 from ftruntime import train  # Its Trainer may be half imported when this file is.
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.state_copy import StateCopy
+from ftruntime.driver.handlers.external_sums import ExternalSums
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.plan import Plan
-from ftruntime.seams import Ranges
+from ftruntime.seams import Ranges, Summing
 from ftruntime.train.arguments import Arguments
 from ftruntime.train.execution import Execution
 from ftruntime.train.job import Job
@@ -30,10 +33,10 @@ from ftruntime.train.model.accelerator import as_tensor
 from ftruntime.train.model.bucket_groups import floats_of
 from ftruntime.train.shrink import shrunk
 
-from ..records import READ_FAILED, Configured, Ended, Range, Saved, Update
+from ..records import READ_FAILED, RETURNED, Configured, Ended, Range, Saved, Update
 from ._all_reduce import AllReduceProbe, numbers_in, summarise_scaled
 from .files import FileProbe
-from .injector import Injector
+from .injector import POLL_S, Injector
 from .recorder import Recorder
 from .tensors import norm, random_state_digest
 from .training import TrainingProbe, wrap
@@ -45,6 +48,10 @@ ABSENT_S: Final = (0.1, 0.25, 0.5, 1.0, 2.0, 2.0, 2.0, 0.25)
 QUICK_START_S: Final = 4.0
 MOST_SLOWDOWN: Final = 8.0
 CATCHING_UP_S: Final = 0.03
+# In so many last steps of a job, the others wait longer: a replica needs them to catch up and train again.
+LAST_STEPS: Final = 4
+LAST_ABSENT_S: Final = 5.0
+LAST_CATCHING_UP_S: Final = 0.3
 # For the same reason, the second step after a save waits this long at most for the save to end.
 SAVING_S: Final = 2.0
 # A test's state is copied in microseconds. So that an update could overtake a copy, the copy waits at most
@@ -69,6 +76,7 @@ class TrainerProbe:
         self._has_looped = False
         self._given: Any = None
         self._objects: dict[str, Any] = {}
+        self.delay_s: Callable[[int, int], float] = lambda source, target: 0.0  # between replicas
 
     def install(self) -> None:
         """Hook into every Trainer that this process makes."""
@@ -79,6 +87,7 @@ class TrainerProbe:
         wrap(Job, "steps", self._steps)
         wrap(Job, "_run_body", self._run_body)
         wrap(StateCopy, "make", self._copy_late)
+        wrap(ExternalSums, "_meet", self._join_late)
         self.all_reduce.install()
 
     def _create(self, create: Callable[..., None], job: Job, given: Arguments) -> None:
@@ -196,6 +205,19 @@ class TrainerProbe:
         assert self._training.applying is not None, "gradients are set in an update"
         self._training.applying.mean = got, summed / weight * clip
 
+    def _join_late(
+        self, meet: Callable[..., None], sums: ExternalSums, me: MemberId, back_end: Any, wanted: Summing
+    ) -> None:
+        """Let a fault of the network reach an all-reduce that has its own connections, such as FTAR. A rank
+        whose messages to all peers are delayed joins it so much later."""
+        peers = [member.replica for member in wanted.members if member != me]
+        # Of two that cannot hear each other, one must go on, or neither would miss the other.
+        if len(peers) > 1 or (peers and not (me.replica < peers[0] and self.delay_s(peers[0], me.replica))):
+            end = time.monotonic() + min(self.delay_s(me.replica, peer) for peer in peers)
+            while time.monotonic() < end and not wanted.given_up():
+                time.sleep(min(POLL_S, max(0.0, end - time.monotonic())))
+        meet(sums, me, back_end, wanted)
+
     def _copy_late(self, make: Callable[..., Any], copy: StateCopy) -> Any:
         if self._updating.wait(COPYING_S[0]):
             time.sleep(COPYING_S[1])
@@ -243,6 +265,10 @@ class ObservedDriver(StrikingDriver):
         self.saved.set()
         self.probe.injector.has_driver = True
         self.arm(self.probe.injector)
+        self.probe.delay_s = self._delay_s
+
+    def _delay_s(self, source: int, target: int) -> float:
+        return self.network.delay_s((source, self.address[1]), (target, self.address[1]))
 
     def reached(self, name: str) -> None:
         """Handle the fault point ``name``: record any new checkpoint, and inject the faults that are due."""
@@ -254,6 +280,8 @@ class ObservedDriver(StrikingDriver):
             return
         if name in ("checkpoint.saved", "checkpoint.failed"):
             self.saved.set()
+        if name == "start.warm":
+            (self.probe.recorder.folder / RETURNED).touch()
         if name == "restore.failed":
             (self.probe.recorder.folder / READ_FAILED).touch()
         super().reached(name)
@@ -277,6 +305,7 @@ class ObservedExecution(Execution):
     _driver: ObservedDriver | None = None
     _absent_steps = 0
     _start_s = 0.0  # from this process's start to its first step
+    _paced_s = 0.0  # when the last step was let go, in Unix time
 
     def driver(self, settings: Settings, shelf: Any) -> Driver:
         self._driver = ObservedDriver(settings, self.trainee, shelf, self.trainee.place)
@@ -301,13 +330,26 @@ class ObservedExecution(Execution):
     def _pace(self, plan: Plan) -> None:
         self._start_s = self._start_s or time.time() - psutil.Process().create_time()
         ObservedDriver.probe.injector.wait_for_operator()
+        steps_left = ObservedDriver.probe.recorder.settings.last_step - plan.base.step
         if len(plan.contributors) + len(plan.catchers) < self.config.replicas:
-            time.sleep(absent_seconds(self._absent_steps, self._start_s))
+            self._wait_for_return(steps_left)
             self._absent_steps += 1
         elif plan.catchers:
-            time.sleep(CATCHING_UP_S)
+            time.sleep(LAST_CATCHING_UP_S if 0 < steps_left < LAST_STEPS else CATCHING_UP_S)
         else:
             self._absent_steps = 0
             ObservedDriver.probe.injector.wait_for_zombies(plan.base.step)
         if self._driver is not None and plan.base.step == self._driver.saving_step + 2:
             self._driver.saved.wait(SAVING_S)
+        self._paced_s = time.time()
+
+    def _wait_for_return(self, steps_left: int) -> None:
+        """Delay a step that lacks a replica, but no longer than until one has started again."""
+        injector = ObservedDriver.probe.injector
+        seconds = absent_seconds(self._absent_steps, self._start_s)
+        is_slow = any(True for _ in injector.struck("donor_slow"))
+        if 0 < steps_left <= LAST_STEPS + LAG_STEPS * is_slow and self._absent_steps < len(ABSENT_S) - 1:
+            seconds = max(seconds, min(LAST_ABSENT_S, self.config.timeouts.chunk / 2))
+        end, returned = time.monotonic() + seconds, injector.folder / RETURNED
+        while time.monotonic() < end and not (returned.exists() and returned.stat().st_mtime > self._paced_s):
+            time.sleep(POLL_S)
