@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from faultinject.onsets import spread
 from faultinject.vocabulary import JOB_KINDS, KINDS
 
-from .history import History, Injection, Launch
+from .history import Habit, History, Injection, Launch
 
 
 def draw_coincidence(r: Random, history: History) -> History:
@@ -24,7 +24,8 @@ def draw_coincidence(r: Random, history: History) -> History:
     history = replace(history, fetch_s=0.0, replay_s=0.0)
     can_share_state = history.script == "trainer" and launch.replicas > 1
     with_peers = [_writer_loses_the_storage, _hang_follows_a_pause] * (4 * can_share_state)
-    return r.choice((*_ANY_JOB, *with_peers))(r, history)
+    with_trainer = [_error_meets_cleanup] * (4 * (history.script == "trainer"))
+    return r.choice((*_ANY_JOB, *with_peers, *with_trainer))(r, history)
 
 
 def _fault(kind: str, follows: bool = False, **fields: Any) -> Injection:
@@ -88,6 +89,25 @@ def _hang_follows_a_pause(r: Random, history: History) -> History:
     # The others train on until the replica is overdue.
     until = 15 + round((seconds + 100) / step_s)
     return _with(replace(history, habits=habits, step_s=step_s), pause, hang, until=until)
+
+
+def _error_meets_cleanup(r: Random, history: History) -> History:
+    """A rank raises an error and cannot exit. Another fault may come while it waits."""
+    launch = history.launches[0]
+    replica = r.randrange(launch.replicas)
+    rank = replica, r.randrange(launch.ranks)
+    error = _fault("out_of_memory", point="compute.launch", step=r.randint(3, 5), rank=rank)
+    brief = {"duration": spread(r, 2, 7)}
+    choices: list[tuple[str, dict[str, Any]]] = [
+        ("launcher_killed", {}),
+        ("store_restart", brief),
+        ("pause", {"host": (replica, 0), **brief}),
+    ]
+    kind, fields = r.choice(choices)
+    others = [_fault(kind, True, at=round(r.uniform(10, 50), 1), **fields)][: r.randrange(2)]
+    habit: Habit = "destroy" if launch.ranks > 1 and r.random() < 0.7 else "thread"
+    habits = tuple(dict.fromkeys((*history.habits, habit)))
+    return _with(replace(history, habits=habits), error, *others)
 
 
 _ANY_JOB: Final = (_hang_is_interrupted, _hang_is_interrupted, _store_keeps_failing, _goes_back_during_a_save)

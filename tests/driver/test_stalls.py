@@ -262,12 +262,24 @@ def exit_ended_after_s(vitals_at, **limits):
         (lambda second: raised(), {}, 60),
         (lambda second: raised(), {"hang_s": 1000.0}, 1000),
         (lambda second: raised(waits=second > 300), {}, 360),
+        (lambda second: raised()._replace(unchanged_s=40.0), {}, 21),
+        (lambda second: Vitals(Condition.UNREACHABLE) if 30 < second <= 40 else raised(), {}, 70),
         (lambda second: raised(advances=second // 50), {}, None),
         (lambda second: raised(condition=Condition.SAVING), {}, None),
         (lambda second: raised(condition=Condition.DEBUGGED), {}, None),
         (lambda second: Vitals(cleanup=Cleanup(None, waits=True)), {}, None),
     ],
-    ids=["waits", "patient user", "handles", "uploads", "unsaved", "debugged", "no error"],
+    ids=[
+        "waits",
+        "patient user",
+        "handles",
+        "adopted",
+        "silent node",
+        "uploads",
+        "unsaved",
+        "debugged",
+        "no error",
+    ],
 )
 def test_an_exit_is_blocked_only_while_all_wait_after_an_error(vitals_at, limits, seconds):
     assert exit_ended_after_s(vitals_at, **limits) == seconds

@@ -19,6 +19,7 @@ from ftruntime.protocol.config import Timeouts
 
 from .stalls import FULL, LEAST_S, POLL_S, QUICK, RELAY_S, REMIND_S, Stuck
 
+HELD: Final = (Condition.SUSPENDED, Condition.UNREACHABLE, Condition.DEBUGGED)  # these stop the clock
 USUAL_EXIT_S: Final = 5.0  # until then, the exits of the ranks say best what has happened
 
 
@@ -38,17 +39,17 @@ class BlockedExit:
     def poll(self, vitals: Vitals, hang_s: float, is_expendable: bool) -> Stuck | None:
         """Take in the replica's ``vitals``, every ``POLL_S``. Return what must be done about it, if anything.
         It ``is_expendable`` if its end would lose no step."""
-        if vitals.condition is Condition.UNREACHABLE:
+        if vitals.condition in HELD:
             return None
         cleanup, has_advanced = vitals.cleanup, vitals.advances != self._advances
         self._advances = vitals.advances
         error = self._error = cleanup.error if cleanup else None
         self._since_error_s = self._since_error_s + POLL_S if error else 0.0
-        is_held = vitals.condition in (Condition.SUSPENDED, Condition.DEBUGGED)
-        if error is None or cleanup is None or not cleanup.waits or has_advanced or is_held:
+        if error is None or cleanup is None or not cleanup.waits or has_advanced:
             self._waited_s = self._told_s = 0.0
             return None
-        self._waited_s += POLL_S
+        self._waited_s = max(self._waited_s + POLL_S, vitals.unchanged_s)  # also under an earlier launcher
+        self._since_error_s = max(self._since_error_s, self._waited_s)
         limit = _limit(error.round_s, hang_s)
         reason = f"it has waited in torch.distributed, or for a thread, for {limit.seconds:g} s"
         stuck = Stuck(f"{reason} ({limit.setting})", False, code=FailureCause.EXCEPTION, limit=limit)
