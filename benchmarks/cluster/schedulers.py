@@ -115,7 +115,8 @@ def slurm(site: Launched, hosts: list[Host]) -> Launched:
     submit = [
         "sbatch",
         "--wait",
-        "--time=5",
+        "--time=6",
+        "--no-requeue",  # time_limit.py follows a job through that
         "--output=output.txt",
         "--open-mode=append",
         "train.sbatch",
@@ -134,7 +135,7 @@ def slurm(site: Launched, hosts: list[Host]) -> Launched:
     job.until(lambda: f"Removing failed node {victim.name}" in site.output)
     job.all_train(20)
     assert job.incarnations == lives
-    job.exit_status(submitted)  # Slurm sends the notice, two or three minutes before the time limit
+    job.exit_status(submitted)  # Slurm sends the notice, three or four minutes before the time limit
     return job
 
 

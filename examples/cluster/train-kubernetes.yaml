@@ -79,6 +79,7 @@ spec:
                     # Ask for most of a machine: a pod that uses more than it requests is evicted first.
                     requests: {cpu: "64", memory: 768Gi, ephemeral-storage: 50Gi}
                     # The name of the RDMA resource is your device plugin's: see kubectl describe node.
+                    # RoCE also needs a secondary network, in the pod's annotation k8s.v1.cni.cncf.io/networks.
                     limits: {nvidia.com/gpu: "8", rdma/rdma_shared_device_a: "1"}
                   securityContext:
                     capabilities: {add: [IPC_LOCK]}  # RDMA NICs only reach locked memory

@@ -1,13 +1,16 @@
-"""The batch script for Slurm requeues its job only when the job runs without the host of that script."""
+"""The batch script for Slurm requeues its job at its time limit, and when it has lost the script's host."""
 
 from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
+from tests.processes import Processes
 from tests.stores.served import ROOT
 
 EXAMPLE = ROOT / "examples/cluster/train.sbatch"
@@ -20,6 +23,15 @@ STAND_INS = {
     "squeue": '[[ $JOB && ($* != *"-t "* || $* = *"-t $STATE "*) ]] && echo "$JOB"',
     "scontrol": 'if [[ $1 = show ]]; then [[ $3 != unreadable ]] && tr , "\\n" <<<"$3"; else echo "$*"; fi',
 }
+
+
+def stand_ins(folder, **others):
+    """Write the commands into ``folder``, and return the variables of the batch script."""
+    for name, body in (STAND_INS | others).items():
+        (folder / name).write_text(f"#!/bin/bash\n{body}\n")
+        (folder / name).chmod(0o755)
+    slurm = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "1", "SLURM_NTASKS": "3", "SLURMD_NODENAME": "h1"}
+    return {"PATH": f"{folder}:{os.environ['PATH']}", **slurm}
 
 
 @pytest.mark.parametrize(
@@ -36,14 +48,56 @@ STAND_INS = {
     ],
 )
 def test_the_job_is_requeued_only_if_it_runs_without_its_batch_host(tmp_path, state, job, requeues):
-    for name, body in STAND_INS.items():
-        (tmp_path / name).write_text(f"#!/bin/bash\n{body}\n")
-        (tmp_path / name).chmod(0o755)
-    slurm = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "1", "SLURM_NTASKS": "3", "STATE": state, "JOB": job}
-    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", **slurm}
+    variables = stand_ins(tmp_path) | {"STATE": state, "JOB": job}
     # This returns when the steps in the background have closed their output too.
     output = subprocess.check_output(["bash", EXAMPLE], cwd=tmp_path, env=variables, text=True, timeout=60)
     assert set(output.splitlines()) == {"fthsdp node", "fthsdp launch", *(["requeue 7"] if requeues else [])}
+
+
+# The launcher ends at SIGUSR1 with the status LAUNCH, and the status command with STATUS.
+SIGNALLED = """[ $1 != status ] || exit $STATUS
+[ $1 = launch ] || exit 0
+trap 'kill $!; echo saved; exit $LAUNCH' USR1
+/bin/sleep 600 & echo trains; wait"""
+
+
+def catches(process, number):
+    (mask,) = re.findall(r"SigCgt:\s*(\w+)", Path(f"/proc/{process.pid}/status").read_text())
+    return int(mask, 16) >> (number - 1) & 1
+
+
+@pytest.mark.parametrize(
+    ("number", "launch", "status", "requeues", "exit_status"),
+    [
+        pytest.param(signal.SIGUSR1, 1, 0, True, 0, id="it stops at the time limit"),
+        pytest.param(signal.SIGUSR1, 0, 0, False, 0, id="it ends just then"),
+        pytest.param(signal.SIGUSR1, 1, 1, False, 1, id="it fails just then"),
+        pytest.param(signal.SIGUSR1, 3, 1, False, 1, id="it cannot save"),
+        pytest.param(signal.SIGTERM, 1, 0, False, 1, id="it is cancelled"),
+    ],
+)
+def test_a_job_is_requeued_at_its_time_limit_only_if_it_has_stopped(
+    tmp_path, number, launch, status, requeues, exit_status
+):
+    variables = stand_ins(tmp_path, fthsdp=SIGNALLED, sleep="exit 1")
+    with Processes(tmp_path, **variables, LAUNCH=str(launch), STATUS=str(status)) as job:
+        script = job.start("bash", EXAMPLE)
+        job.until_printed("trains")
+        job.runs_until(lambda: catches(script, signal.SIGUSR1) and catches(script, signal.SIGTERM))
+        script.send_signal(number)
+        assert job.exit_status(script) == exit_status
+    assert job.output.splitlines() == ["trains", "saved", *["requeue 7"] * requeues]
+
+
+def test_with_the_guides_container_every_command_of_fthsdp_and_none_of_slurm_runs_in_it(tmp_path):
+    guide = (ROOT / "docs/guides/cluster.md").read_text(encoding="utf-8")
+    (lines,) = re.findall(r"^container=\(--.*?\)$", guide, re.M | re.S)
+    (tmp_path / "train.sbatch").write_text(EXAMPLE.read_text().replace("\ncontainer=()", f"\n{lines}"))
+    srun = f"[[ $* != *--container-image=* ]] || export IMAGE=1; {STAND_INS['srun']}"
+    says = 'echo "${0##*/} ${IMAGE:-0}" >>ran'
+    variables = stand_ins(tmp_path, srun=srun, python=says, fthsdp=says, squeue=says)
+    subprocess.check_output(["bash", "train.sbatch"], cwd=tmp_path, env=variables, timeout=60)
+    assert set((tmp_path / "ran").read_text().splitlines()) == {"python 1", "fthsdp 1", "squeue 0"}
 
 
 def test_the_guide_shows_the_commands_of_the_batch_script():
