@@ -193,7 +193,9 @@ class Judge:
         """Return the relative tolerance. ``other_order`` says that the run may sum in a different order."""
         if self._tolerance is not None:
             return self._tolerance
-        coarse = any(step.view.first.coarse for step in self.expected.steps)
+        trainer = self.expected.trainer
+        rounds_sums = trainer is not None and trainer.rounds_sums and trainer.replicas > 1
+        coarse = rounds_sums or any(step.view.first.coarse for step in self.expected.steps)
         if other_order:
             return compare.OTHER_ORDER_COARSE if coarse else compare.OTHER_ORDER
         return compare.SAME_ORDER

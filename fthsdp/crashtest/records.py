@@ -207,7 +207,7 @@ class Update(Record):
     after:       a Trainer's state after the update, which is what it saves and gives to other replicas
     elastic:     a library such as torchft numbers the steps, and who trains a step varies between runs
     draws:       this process has drawn from torch's random generator while it trained
-    coarse:      the job computes in 16 bits or fewer
+    coarse:      the job computes, sums or updates in 16 bits or fewer
     """
 
     index: int

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, dataloader
 
 from ..records import Summary, Update
+from ._precision import is_narrow, updates_narrow
 from .copies import in_script, is_of_script, is_readable
 from .tensors import (
     GENERATORS,
@@ -72,8 +73,9 @@ class StateFinder:
             for _, param in _parameters(optimizer):
                 name = self._names[id(param)]
                 update.weights[name] = summarise(param)
-                update.coarse |= param.element_size() < 4
+                update.coarse |= param.element_size() < 4 or updates_narrow(optimizer)
                 for key, value in optimizer.state.get(param, {}).items():
+                    update.coarse |= is_narrow(value)
                     if key == "step" and type(value) in (Tensor, int, float):
                         update.optimizer[f"step of {name}"] = _summarise_count(value)
                     elif isinstance(value, Tensor | int | float):

@@ -23,6 +23,7 @@ from torch.utils.data import dataloader
 from torch.utils.hooks import RemovableHandle
 
 from ..records import RESTORED, Attempt, Batch, Update, WarmedUp, weights_digest
+from ._precision import is_narrow, reduces_narrow
 from .injector import Injector
 from .own_errors import guarded, of_the_job
 from .recorder import Recorder
@@ -119,8 +120,13 @@ class TrainingProbe:
             return call(module, *args, **kwargs)  # reading a tensor would end the capture with an error
         if torch.is_grad_enabled() and not self.managed:
             self.finder.note_buffers(module)
-        if getattr(self._inside, "module", False) or not torch.is_grad_enabled():
+        if not torch.is_grad_enabled():
             return call(module, *args, **kwargs)
+        self.coarse = self.coarse or reduces_narrow(module)
+        if getattr(self._inside, "module", False):
+            output = call(module, *args, **kwargs)
+            self.coarse |= is_narrow(output) and output.requires_grad  # the model may return float32 anyway
+            return output
         if next(module.parameters(), None) is None:  # a loss function or a transform
             return call(module, *args, **kwargs)
         self.reached("compute.launch")
