@@ -16,9 +16,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from ._file_watch import record_saves
 from .after_import import when_imported
 from .copies import refuse_copies, watch_until_joined
-from .resume_check import ResumeCheck, record_saves
+from .resume_check import ResumeCheck
 from .script_saves._recorder import VARIABLE as SAVE_RECORDS
 from .step_count import EARLIER, Earlier, step_counter
 

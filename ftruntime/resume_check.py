@@ -18,79 +18,60 @@ from __future__ import annotations
 import atexit
 import contextlib
 import datetime
-import functools
-import glob
 import mmap
 import os
 import re
-import shlex
 import stat
 import sys
-import threading
 import time
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from ._file_watch import TENSOR_FILE, FileWatch, is_compilers_call
 from ._kept_files import INDEX, KeptFiles
 from .after_import import when_imported
 from .copies import callers, watch_until_joined
 from .script_saves._names import DRAFT
-from .script_saves._recorder import Resumed, SaveRecorder
+from .script_saves._recorder import Resumed
 from .step_count import STATE_MAKER, Earlier, StepCounter, file_time, own_count
 
 SMALL_BYTES: Final = 64 << 20  # of logs and other files that are no checkpoints, which are kept in memory
 SHARD_BYTES: Final = 1 << 20  # a binary file of this size may be a part of any model
-TENSOR_FILE: Final = re.compile(rb"PK|\x80|.{7}\0\{|\x89HDF|\x93NUMPY", re.DOTALL)  # the third is safetensors
 SAMPLE: Final = 16  # elements of a parameter that are sought in files
 RANK_0_S: Final = 600.0  # for which the others wait for its verdict
 PUT_BACK_S: Final = 0.5  # for the other ranks, which the launcher kills when this one exits
 KEY: Final = "fthsdp/resumes"
-EVENTS: Final = frozenset(
-    "open os.remove os.rename os.truncate shutil.rmtree os.system subprocess.Popen".split()
-)
-COMPILERS: Final = ("torch._inductor", "torch._dynamo", "torch._functorch", "triton")  # they keep caches
-DELETES: Final = re.compile(r"""(^|[\s;&|'"/])rm[\s'"]""")
-# These open files in native code, which raises no audit event. The columns are the module, the function, the
-# position and name of its path, and how it opens that.
-NATIVE: Final = (
-    ("torch", "save", 1, "f", os.O_WRONLY),
-    ("safetensors.torch", "serialize_file", 1, "filename", os.O_WRONLY),
-    ("safetensors.torch", "safe_open", 0, "filename", os.O_RDONLY),
-)
 
 
-class ResumeCheck:
+class ResumeCheck(FileWatch):
     """Finds out whether this rank continues the ``earlier`` work, and reports that through ``counter``.
     ``given`` is the checkpoint that ``--resume`` has named for this start."""
 
     def __init__(self, earlier: Earlier, counter: StepCounter, given: Resumed | None = None) -> None:
+        super().__init__()
         self._given = given
         self._earlier = earlier
         self._counter = counter
         self._variables = dict(os.environ)
         self._restarted_at = file_time()
-        self._is_watching = True
         self._is_guarding = earlier.must_resume
         self._is_decided = False
-        self._inside = threading.local()  # the check opens files too
         self._read: list[Path] = []
         self._small: dict[Path, bytes] = {}
         self._kept = KeptFiles()
         self._checkpoint_bytes = 0  # the least that can hold a rank's weights, once the optimizer is known
 
     def start(self) -> None:
-        sys.addaudithook(self._audit)
+        super().start()
         os.register_at_fork(after_in_child=self._forked)
         atexit.register(self._exiting)
         watch_until_joined(self)
         when_imported("torch", self._watch_optimizers)
-        for module, *function in NATIVE:
-            when_imported(module, functools.partial(self._watch_function, module, *function))
 
     def remove(self) -> None:
-        self._is_watching = False  # an audit hook cannot be removed
+        self._is_watching = False
         self._is_decided = True
         self._small = {}
         self._kept.discard()
@@ -122,50 +103,6 @@ class ResumeCheck:
 
     # -- files ---------------------------------------------------------------------------------
 
-    def _watch_function(self, module: str, name: Any, position: Any, keyword: Any, flags: Any) -> None:
-        original: Callable[..., object] | None = getattr(sys.modules[module], name, None)
-        if original is None:
-            return
-
-        @functools.wraps(original, updated=())
-        def watched(*args: Any, **kwargs: Any) -> object:
-            self._audit("open", (args[position] if position < len(args) else kwargs.get(keyword), "", flags))
-            if flags == os.O_WRONLY and self._counter.count.step:
-                self._counter.note(has_written=True)
-            return original(*args, **kwargs)
-
-        watched.__module__ = module  # or it could not be pickled for a worker
-        setattr(sys.modules[module], name, watched)
-
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._is_watching or event not in EVENTS or getattr(self._inside, "is_set", False):
-            return
-        self._inside.is_set = True
-        try:
-            with contextlib.suppress(OSError, ValueError):  # the script's own call will raise it
-                self._see(event, arguments)
-        finally:
-            self._inside.is_set = False
-
-    def _see(self, event: str, arguments: tuple[Any, ...]) -> None:
-        target = arguments[event in ("os.rename", "subprocess.Popen")]
-        if event in ("os.system", "subprocess.Popen"):
-            if self._is_guarding and DELETES.search(str(target)):
-                for path in _named_in(target):
-                    self._will_remove(path)
-            return
-        if not isinstance(target, str | bytes | os.PathLike):
-            return
-        path = Path(os.fsdecode(target)).absolute()
-        if event not in ("open", "os.truncate"):
-            self._will_remove(path)
-        elif event == "os.truncate":
-            self._will_replace(path)
-        elif not arguments[2] & (os.O_WRONLY | os.O_TRUNC):
-            self._will_read(path)
-        elif not arguments[2] & (os.O_APPEND | os.O_EXCL):
-            self._will_replace(path)
-
     def _is_earlier_work(self, path: Path) -> bool:
         try:
             found = path.stat()
@@ -175,7 +112,7 @@ class ResumeCheck:
             return False
         if not self._earlier.since <= found.st_mtime < self._restarted_at or "__pycache__" in path.parts:
             return False
-        return not any(module.startswith(COMPILERS) for module in callers())
+        return not is_compilers_call()
 
     def _will_read(self, path: Path) -> None:
         if self._is_decided or path in self._read or not self._is_earlier_work(path):
@@ -187,6 +124,13 @@ class ResumeCheck:
 
     def _has_read_given(self) -> bool:
         return self._given is not None and any(map(self._given.knows, self._read))
+
+    def _will_store_tensors(self) -> None:
+        if self._counter.count.step:
+            self._counter.note(has_written=True)
+
+    def _will_write(self, path: Path, is_new: bool) -> None:
+        self._will_replace(path)
 
     def _will_remove(self, path: Path) -> None:
         if self._is_guarding and not path.is_symlink():
@@ -295,53 +239,9 @@ class ResumeCheck:
         os._exit(1)
 
 
-def record_saves(folder: Path, counter: StepCounter) -> Resumed | None:
-    """Show the same file operations to a recorder, by which ``--resume`` finds the newest checkpoint. Return
-    the one that this start is given."""
-    recorder = SaveRecorder(folder, counter)
-    sys.addaudithook(recorder.audit)
-    os.register_at_fork(after_in_child=recorder.forget)
-    atexit.register(recorder.exiting)
-    counter.on_note = recorder.noted
-
-    def wrap(module: str, name: str, position: int, keyword: str) -> None:
-        if (original := getattr(sys.modules[module], name, None)) is None:
-            return
-
-        @functools.wraps(original, updated=())
-        def recorded(*args: Any, **kwargs: Any) -> object:
-            def save(target: Any) -> object:
-                if position < len(args):
-                    return original(*args[:position], target, *args[position + 1 :], **kwargs)
-                return original(*args, **kwargs | {keyword: target})
-
-            if position >= len(args) and keyword not in kwargs:
-                return original(*args, **kwargs)
-            target = args[position] if position < len(args) else kwargs[keyword]
-            return recorder.native_save(
-                save, args[0] if args else kwargs.get("obj"), target, module == "torch"
-            )
-
-        recorded.__module__ = module  # or it could not be pickled for a worker
-        setattr(sys.modules[module], name, recorded)
-
-    for module, name, position, keyword, flags in NATIVE:
-        if flags == os.O_WRONLY:
-            when_imported(module, functools.partial(wrap, module, name, position, keyword))
-    return recorder.resumed
-
-
 def _say(line: str) -> None:
     with contextlib.suppress(OSError):
         os.write(2, os.fsencode(line + "\n"))
-
-
-def _named_in(command: Any) -> list[Path]:
-    """Return the existing paths among the words of a shell command, or of a list of arguments."""
-    parts = [command] if isinstance(command, str | bytes) else command
-    words = [word for part in parts for word in shlex.split(os.fsdecode(part).replace(";", " "))]
-    patterns = [os.path.expanduser(os.path.expandvars(word)) for word in words]
-    return [Path(name).absolute() for pattern in patterns for name in glob.glob(pattern)]
 
 
 def _trained(optimizer: Any) -> list[Any]:

@@ -17,7 +17,7 @@ import torch.distributed.checkpoint as dcp
 from click.testing import CliRunner
 
 from fthsdp.cli import main
-from ftruntime import resume_check, step_count
+from ftruntime import _file_watch, step_count
 from ftruntime.launch._resume import RECORDS, begin_launch, next_arguments
 from ftruntime.launch.command import launch
 from ftruntime.launch.rules.plain_script import PlainScript
@@ -146,7 +146,7 @@ def life(tmp_path, monkeypatch):
         torch.set_num_threads(1)
         counter = step_count.StepCounter()
         counter.open(), counter.start()
-        resume_check.record_saves(tmp_path / "run" / RECORDS, counter)
+        _file_watch.record_saves(tmp_path / "run" / RECORDS, counter)
         script = Script(int(variables["RANK"]))
         for number in range(1, saves + 1):
             while script.steps < 10 * number:
