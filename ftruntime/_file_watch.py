@@ -58,7 +58,7 @@ class FileWatch(ABC):
     def _will_remove(self, path: Path) -> None:
         """The file or folder ``path`` is about to be deleted, or another renamed to it."""
 
-    def _will_move(self, path: Path) -> None:
+    def _will_move(self, path: Path, target: Path) -> None:
         return
 
     def _will_read(self, path: Path) -> None:
@@ -105,7 +105,7 @@ class FileWatch(ABC):
         if event not in ("open", "os.truncate"):
             self._will_remove(path)
             if event == "os.rename" and isinstance(arguments[0], str | bytes | os.PathLike):
-                self._will_move(Path(os.fsdecode(arguments[0])).absolute())
+                self._will_move(Path(os.fsdecode(arguments[0])).absolute(), path)
         elif event == "os.truncate":
             self._will_write(path, is_new=False)
         elif not arguments[2] & (os.O_WRONLY | os.O_TRUNC):

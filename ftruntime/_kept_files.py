@@ -1,4 +1,4 @@
-"""Keeps the files that a restarted script replaces or deletes, until it is known whether it resumes."""
+"""Keeps the files that a script replaces or deletes, until it is known whether they must be put back."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ INDEX: Final = "paths.txt"  # tells a user where each copy belongs
 
 
 class KeptFiles:
-    """Holds ``copies`` of files, by their paths, in a hidden ``folder`` of the working directory."""
+    """Holds ``copies`` of files by their paths, in a hidden ``folder`` of ``home`` or the working folder."""
 
-    def __init__(self) -> None:
-        self._home = Path.cwd()
+    def __init__(self, home: Path | None = None) -> None:
+        self._home = home or Path.cwd()
         self.folder: Path | None = None
         self.copies: dict[Path, Path] = {}
 
@@ -29,9 +29,9 @@ class KeptFiles:
         copy.unlink(missing_ok=True)
         if not is_rewritten:
             with contextlib.suppress(OSError):  # as on another file system
-                os.link(path, copy)
-        if not copy.exists():
-            shutil.copy2(path, copy)
+                os.link(path, copy, follow_symlinks=False)
+        if not os.path.lexists(copy):
+            shutil.copy2(path, copy, follow_symlinks=is_rewritten)
         self.copies[path] = copy
         with (self.folder / INDEX).open("ab") as index:
             index.write(os.fsencode(f"{copy.name}\t{path}\n"))

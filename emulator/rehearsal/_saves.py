@@ -6,7 +6,6 @@ into the dry run's folder.
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import os
 import sys
@@ -30,20 +29,16 @@ _NVRX_SAVES: Final = "nvidia_resiliency_ext.checkpointing.async_ckpt.core"
 MEGATRON: Final = "megatron.core.dist_checkpointing"
 CHECKPOINTS: Final = "FTHSDP_CHECKPOINTS"
 FOLDER_EVENTS: Final = frozenset({"os.rename", "os.listdir", "os.scandir", "shutil.rmtree"})
-DESTROYED_PATHS: Final = {"shutil.rmtree": 1, "os.remove": 1, "os.rename": 2}  # of an event's first arguments
-WEIGHTS: Final = (".distcp", ".metadata", ".safetensors")
 
 
 class SkippedSaves:
     """Stands in for the saves of DCP and Megatron, and for a later load of what they skipped.
 
     Even an empty folder would count as the newest checkpoint, and make a script delete an older one. So the
-    folder appears only when the script itself writes into it, lists it or renames it. A script that then
-    deletes or moves a checkpoint from before ``started_unix_s`` is stopped, since it relies on the new one.
+    folder appears only when the script itself writes into it, lists it or renames it.
     """
 
-    def __init__(self, machine: Machine, started_unix_s: float) -> None:
-        self._started_unix_s = started_unix_s
+    def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._skipped: set[str] = set()
         when_imported(DCP, self._adapt)
@@ -118,8 +113,6 @@ class SkippedSaves:
             return open_archive(file)
 
         def audit(event: str, arguments: tuple[Any, ...]) -> None:
-            for path in arguments[: DESTROYED_PATHS.get(event, 0)]:
-                self._protect(path)
             if event in FOLDER_EVENTS or (event == "open" and arguments[2] & os.O_CREAT):
                 self._make_folder_of(arguments[0])
 
@@ -136,20 +129,6 @@ class SkippedSaves:
             return serialize(tensors, filename, *args, **options)
 
         replace(module, serialize_file=serialize_in_folder)
-
-    def _protect(self, path: object) -> None:
-        """Raise RuntimeError if ``path`` is or holds a checkpoint that is older than this dry run."""
-        # ``rmtree`` names each file relative to its folder, which has been examined by then.
-        if not isinstance(path, str | Path) or not os.path.exists(path):
-            return
-        inside = (os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names)
-        for file in (str(path), *inside):
-            with contextlib.suppress(OSError):
-                if file.endswith(WEIGHTS) and os.path.getmtime(file) < self._started_unix_s:
-                    raise RuntimeError(
-                        f"the script would delete or move the checkpoint {path}, but a dry run has saved "
-                        "nothing in its place: give the script an empty output folder"
-                    )
 
     def _make_folder_of(self, file: object) -> None:
         """Make the folder that is or holds ``file``, if a skipped save would have made it."""

@@ -7,12 +7,15 @@ import os
 import signal
 import time
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
 from ftruntime.launch.ranks.forks import Forked
 from ftruntime.launch.ranks.processes import REAL_RANKS
+from ftruntime.observe import echo
 
+from ._earlier_weights import put_back
 from .children import Children
 from .hosts import check_memory, described
 from .launch import rank_environment, report_failure
@@ -69,6 +72,8 @@ def run_mock_node(gpus: str, command: tuple[str, ...], node: Main) -> int:
 def _serve(gpus: str, command: tuple[str, ...], children: Children, node: Main) -> int:
     with contextlib.closing(_NodeOrigin(gpus, command, children)) as origin:
         status = node()
+    for line in chain(*put_back(origin.rehearsal.folder)) if origin.rehearsal else ():
+        echo(f"dry run: {line}")
     if origin.rehearsal is not None and _starts_again(origin.rehearsal):
         os.kill(os.getpid(), signal.SIGKILL)  # ``keep_node`` replaces a killed node
     return status

@@ -20,6 +20,7 @@ from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines, 
 from emulator.gpu.models import model_name
 from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
+from emulator.rehearsal._earlier_weights import left_behind, put_back
 from emulator.rehearsal._load_bounds import measured_load
 from emulator.rehearsal._shared_gpus import shared_usages
 from emulator.rehearsal._situations import reach_of
@@ -111,9 +112,10 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         raise
     finally:  # after Ctrl-C too
         rehearsal = launch.rehearsal
+        kept = put_back(rehearsal.folder)
         reports = take_reports(rehearsal.folder)
         reports += list(shared_usages(rehearsal, reports))
-        problems = list(summary.problems(rehearsal, reports, failed=status != OK))
+        problems = [*kept.problems, *summary.problems(rehearsal, reports, failed=status != OK)]
         step = step_time.predict_step(rehearsal.folder, timing, keep)
         is_disturbed = step is None and any(usage.disturbed_steps for usage in usages_in(reports))
         trained = step is not None or (is_disturbed and any(usage.steps > 1 for usage in usages_in(reports)))
@@ -123,7 +125,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         details = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
         if rehearsal.replicas and (step is None or step.mostly_guessed):
             answer, details = [], [*answer, *details]
-        answer += summary.shard_lines(reports)
+        answer += [*summary.shard_lines(reports), *kept.notes, *left_behind()]
         if load := measured_load(rehearsal):
             problems += load.problems()
             details += [load.headline(), *load.lines()]

@@ -1,6 +1,5 @@
 """Saves in several ways into the folder that its argument names, which holds a trained ``step-9``."""
 
-import contextlib
 import os
 import shutil
 import sys
@@ -39,7 +38,6 @@ torch.save({}, "a/model/scheduler.pt")
 Path("b/config.json").write_text("{}")
 save_file({}, "c/model/adapter.safetensors")
 shutil.rmtree(f"d{mesh.get_rank()}")
-with contextlib.suppress(RuntimeError):
-    shutil.rmtree(folder / "step-9", ignore_errors=True)
-with contextlib.suppress(RuntimeError):
+if mesh.get_rank() == 0:
     (folder / "step-9").rename(folder / "old")
+    shutil.rmtree(folder / "old")
