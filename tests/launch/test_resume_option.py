@@ -356,7 +356,7 @@ def test_the_error_for_a_script_that_has_begun_anew_advises_the_option(tmp_path)
 
 @pytest.mark.slow
 @pytest.mark.forks
-@pytest.mark.parametrize("hosts", [1])
+@pytest.mark.parametrize("hosts", [1, 2])
 def test_a_new_launch_ends_before_the_script_overwrites_what_it_does_not_load(tmp_path, hosts):
     def launch(resume, epochs):
         line = [f"--nnodes={hosts}", f"--nproc-per-node={2 // hosts}", "--master-addr=127.0.0.1", resume]

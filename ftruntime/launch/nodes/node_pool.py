@@ -442,10 +442,11 @@ class NodePool:
         meeting = nodes[lowest // count].report.meeting
         # If most nodes share a domain, the median lies in it, wherever a few spares come from.
         place = sorted(node.report.place for node in nodes.values())[len(nodes) // 2]
+        resume = self.resume_arguments()  # first, since it adds to the earlier work
         whole = Assignment(
             replica, life, 0, count, meeting, self._missing, self._failed_at(replica), place, self._earlier()
         )
-        self._parts[replica] = self._split(msgspec.structs.replace(whole, resume=self.resume_arguments()))
+        self._parts[replica] = self._split(msgspec.structs.replace(whole, resume=resume))
         self._failed.discard(replica)
         self.release(replica)
         for index, node in nodes.items():
