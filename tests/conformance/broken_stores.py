@@ -397,11 +397,11 @@ class TestAnswersABurstBeforeItIsOnDisk(Base):
 
 
 class TestLookRaises(Base):
-    fails, says = frozenset({STATUS}), "NotImplementedError"
+    fails, says = frozenset({STATUS}), "KeyError"
 
     class backend(FolderBackend):
         def look(self):
-            raise NotImplementedError
+            raise KeyError("reports")
 
 
 class TestKeepsOneReportForEachReplica(Base):
