@@ -37,6 +37,7 @@ class Spinning:
                 raise RuntimeError("remote error")
 
         def allreduce(tensors):
+            wait()
             number = self.started[rank] = self.started[rank] + 1
             while number == self.blocks_at and rank not in self.aborted_by and not self.freed.wait(0.01):
                 pass
@@ -155,6 +156,17 @@ def test_a_member_whose_device_still_computes_is_spared():
         library.freed.set()
         complete(events)
         assert not failures(ring, started) and not library.aborted_by
+
+
+@pytest.mark.real_time
+def test_a_network_error_after_a_long_forward_pass_accuses_nobody():
+    library = Spinning()
+    with library.ring() as ring:
+        started, events = library.begin(ring, [0, 0, 0])
+        time.sleep(LIMIT_S)
+        library.has_error = True
+        complete(events)
+        assert [report.accused for report in failures(ring, started)] == [()] * 3
 
 
 def test_a_ring_with_a_member_of_0_10_sums_after_the_backward_pass(monkeypatch):

@@ -48,8 +48,8 @@ class Works:
     def start(self, begin: Callable[[], Any]) -> None:
         """Add the collective whose work handle ``begin`` returns."""
         self.started += 1  # the call can block after it has launched the kernel
-        self._handles.append(begin())
         self.moved_s = time.monotonic()
+        self._handles.append(begin())
 
     def check_off(self) -> bool:
         """Count the leading collectives that have ended, and return whether the next is known to run. Raises

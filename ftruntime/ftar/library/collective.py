@@ -271,6 +271,7 @@ class Collective:
                 self._await_backward_passes(wanted)
             elif runs_beside_script:  # or the GPU would idle for that after the last one
                 self._check_off(works, wanted.given_up)
+            check_given_up(wanted.given_up)  # the watchdog may have aborted the group
             works.start(partial(self._sum, values, wanted.given_up))
         self._rendezvous.submitted(wanted.round, wanted.members, wanted.given_up)
         idle, finished = 0, works.finished
@@ -297,7 +298,6 @@ class Collective:
                 or self._rendezvous.all_have_gradients(wanted.round, wanted.members, wanted.given_up)
             ):
                 idle = rest(idle)
-        check_given_up(wanted.given_up)
 
     def _check_off(self, works: Works, given_up: Callable[[], bool]) -> bool:
         """Return whether one of ``works`` still runs. Raises Failure if one has failed, or is given up."""
