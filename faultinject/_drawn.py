@@ -33,18 +33,20 @@ MOST_REJECTIONS: Final = 400  # in a row, after which what is missing counts as 
 class Scalable(tuple[Any, ...]):
     """Holds faults that were drawn for an assumed script. ``scaled`` draws them anew for the real one.
 
-    Whatever a test builds from them is a plain tuple, and so runs as it is.
+    Whatever a test builds from them is a plain tuple, and so runs as it is. Equal faults of another ``seed``
+    may be spread otherwise.
     """
 
+    seed: int
     scaled: Callable[[Course], Faults]
 
     def __reduce__(self) -> tuple[Any, ...]:
         return tuple, (tuple(self),)
 
 
-def scalable(faults: Iterable[Any], scaled: Callable[[Course], Faults]) -> Scalable:
+def scalable(faults: Iterable[Any], seed: int, scaled: Callable[[Course], Faults]) -> Scalable:
     made = Scalable(faults)
-    made.scaled = scaled
+    made.seed, made.scaled = seed, scaled
     return made
 
 

@@ -77,7 +77,7 @@ class ScheduleRuns(Generic[Result]):
         self._smallest: dict[tuple[Hashable, Faults], Faults] = {}  # of each failure that was reduced
         self._failed_jobs: dict[Faults, Hashable] = {}  # of the examples in which the test has failed
         self._doubts: dict[tuple[Hashable, Faults], str] = {}
-        self._scaled: dict[tuple[Hashable, Faults], Faults] = {}
+        self._scaled: dict[tuple[Hashable, Hashable], Faults] = {}
         self.doubt = ""
         if self._example is not None:
             _collect_constants()
@@ -95,13 +95,14 @@ class ScheduleRuns(Generic[Result]):
         over the script. A replay gets the same as the first run."""
         if not isinstance(faults, Scalable):
             return tuple(faults)
+        drawn = faults.seed, tuple(faults)
         # A test may give each example another command, as with a temporary folder.
         for failed in self._failed_jobs.values():
-            if (failed, faults) in self._scaled:
-                return self._scaled[failed, faults]
-        if (job, faults) not in self._scaled:
-            self._scaled[job, faults] = scale(faults)
-        return self._scaled[job, faults]
+            if (failed, drawn) in self._scaled:
+                return self._scaled[failed, drawn]
+        if (job, drawn) not in self._scaled:
+            self._scaled[job, drawn] = scale(faults)
+        return self._scaled[job, drawn]
 
     def result(
         self, job: Hashable, faults: Faults, run: Callable[[Faults], Result], reduces: bool = True

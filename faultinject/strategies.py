@@ -82,7 +82,7 @@ def run_schedules(
         drawn = draw(assumed)
         if coverage := search.coverage(is_simplest=seed == 0):
             assume(coverage.takes((seed, kept), draw))
-        return Schedule(job=shape, faults=scalable(drawn, draw) if max_step is None else drawn)
+        return Schedule(job=shape, faults=scalable(drawn, seed, draw) if max_step is None else drawn)
 
     return st.builds(build, st.integers(0, 2**64 - 1), st.integers(1, WHOLE_ODDS * max_faults))
 

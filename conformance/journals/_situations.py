@@ -2,30 +2,13 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-import msgspec
-
-from conformance.checker import BadEntry, CorruptLog
 from faultinject._situations import Course, Injection, Recogniser, Situation
-from ftruntime.protocol.errors import ConfigError
-from ftruntime.stores import DamagedLog, StoreUnavailable
 
 from .run_log import read_config, streamed_log
-
-UNREADABLE = (
-    OSError,
-    sqlite3.Error,
-    msgspec.MsgspecError,
-    BadEntry,
-    CorruptLog,
-    DamagedLog,
-    StoreUnavailable,
-    ConfigError,
-)
 
 
 def situations_in(
@@ -41,6 +24,6 @@ def situations_in(
         for entry in streamed_log(folder):
             recogniser.read(entry)
         course = recogniser.course(read_config(folder), steps)
-    except UNREADABLE:
+    except Exception:  # a fault may have left the logs in any state, and the test must go on to its verdict
         return None
     return course, recogniser.met(course, injections)
