@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -203,6 +204,18 @@ def test_without_schedules_witnesses_decide_and_a_doubly_guarded_mutant_needs_no
 def test_every_mutant_has_a_witness_or_is_guarded_twice():
     stored = witnesses()
     assert [m.name for m in mutants() if m.name not in stored and m.together not in stored] == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_every_witness_still_catches_its_mutant_as_the_page_says():
+    """A change of timing can lead a witness past its situation, and nothing else would notice."""
+    result = run("--json", "--quiet")
+    found = json.loads(result.stdout)
+    assert {row["name"] for row in found["mutants"] if row["witnessed"]} == witnesses().keys()
+    assert (result.exit_code, found["survived"]) == (0, [])
+    shown = (Path(__file__).parents[2] / "benchmarks/suites/mutants.md").read_text(encoding="utf-8")
+    assert f"\n{found['caught']} of {len(mutants())} are caught" in shown
 
 
 @pytest.mark.slow

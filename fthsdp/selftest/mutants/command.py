@@ -180,8 +180,10 @@ def _confront_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Sear
             caught.add(found.name)
             yield found
     left = [mutant for mutant in chosen if mutant.name not in caught]
-    yield from (Hunted(mutant.name, 0) for mutant in left if mutant.together in caught)
-    yield from _search_each(pool, [mutant for mutant in left if mutant.together not in caught], search)
+    # One that has a witness was once caught alone, so its rule is not known to be guarded twice.
+    guarded = [mutant for mutant in left if mutant.together in caught and mutant.name not in stored]
+    yield from (Hunted(mutant.name, 0) for mutant in guarded)
+    yield from _search_each(pool, [mutant for mutant in left if mutant not in guarded], search)
 
 
 def _search_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search) -> Iterator[Hunted]:
