@@ -96,9 +96,9 @@ class Inquest:
         position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
         error = self._error(replica, position)
         how = f"exited with {status}" if is_plain and status > 0 else describe_exit(status)
-        reason = (
-            f"rank {rank_of(position)} {'has failed, and did not exit' if replica in self._blocked else how}"
-        )
+        if replica in self._blocked:
+            how = "has failed, and did not exit"
+        reason = f"rank {rank_of(position)} {how}"
         # Such a rank says why it ends, or nothing. Any other line is an earlier warning.
         is_silent = status in SILENT_SIGNALS or (status == AGAIN and is_ordinary and not is_plain)
         if position in self._hosts.given_up(replica):  # nobody has seen it exit

@@ -183,10 +183,10 @@ class FailureReport:
 
 
 def _line_of(error: BaseException) -> str:
-    name = (
-        ConfigError.__name__ if type(error) is MisfitError else type(error).__name__
-    )  # the manual knows one
-    return f"{name}: {next(iter(str(error).splitlines()), '')}"
+    kind = ConfigError if type(error) is MisfitError else type(error)  # the manual knows one
+    with contextlib.suppress(Exception):  # a broken ``__str__`` must not prevent the last save
+        return f"{kind.__name__}: {next(iter(str(error).splitlines()), '')}"
+    return kind.__name__
 
 
 def _traceback_of(error: BaseException) -> str:
