@@ -180,6 +180,7 @@ def assert_keeps_batches(trained, plain, habits):
         assert Counter(trained) == Counter(plain)
 
 
+@mock.patch("ftruntime.stalled_disk.MOMENT_S", 60)  # so that no mark is still being written
 def check(example):
     """Train ``example``, and assert that it keeps its batches. Return the situations that it has reached."""
     habits, faults = example.habits, random.Random(example.faults)

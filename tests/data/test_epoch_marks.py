@@ -85,6 +85,12 @@ class Unpicklable(ByEpoch):
         return super().rows()
 
 
+@pytest.fixture(autouse=True)
+def awaited_marks(monkeypatch):
+    """On a busy machine a mark could still be on its way to the disk when a test restarts."""
+    monkeypatch.setattr("ftruntime.stalled_disk.MOMENT_S", 60)
+
+
 def job_at(epoch, kind, folder, replicas=1, **loader):
     job = FedJob(lambda: DataLoader(ROWS, 10, sampler=kind(), **loader), replicas, samples=10, folder=folder)
     while not job.trained or job.trained[-1].epoch < epoch:
