@@ -285,6 +285,17 @@ def case_the_memory_is_that_of_the_fullest_gpu_also_with_fold():
     assert summary["fits"] is False and "sharing.py:4" in summary["problems"][0]
 
 
+def case_a_job_with_replicas_counts_the_ranks_without_the_script_on_gpu_0():
+    program = (HERE / "forecast_program.py").read_text()
+    Path(root, "early.py").write_text(f"import torch\nkept = torch.empty(1 << 28, device='cuda')\n{program}")
+    for options in ("--fold", "--seed 1"):
+        options = f"--mock-gpu h100:8 --replicas 2 --ranks 32 {options} --folder job -- {root}/early.py 3"
+        rehearse(
+            options, 0, r"GPU memory +fits .* 8 ranks .* share GPU 0 .*early.py:2", "predicted step time"
+        )
+        assert json.loads(Path("job/planning.json").read_text())["peak_bytes"] > 8 * GIB + 7 * CONTEXT_BYTES
+
+
 def case_a_load_without_map_location_is_named():
     save = "torch.save(torch.ones(8, device='cuda:0'), f'{os.path.dirname(__file__)}/saved.pt')"
     sharing("--fold", after=save)
