@@ -24,9 +24,9 @@ def note(what):
 
 def wait_until(is_so, what):
     latest = time.monotonic() + PATIENCE_S
-    while not is_so() and time.monotonic() < latest:
+    while not (has_come := is_so()) and time.monotonic() < latest:
         time.sleep(0.02)
-    note(what if is_so() else f"never {what}")
+    note(what if has_come else f"never {what}")
 
 
 def wait_for_phase(name):
