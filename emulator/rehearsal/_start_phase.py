@@ -41,16 +41,18 @@ class PhaseNote:
         self._file: Path | None = None
         self._phase: Phase | None = None
         self._is_told = threading.Event()
-        self._sampler = threading.Thread(target=self._sample, name="fthsdp-start-phase", daemon=True)
+        self._sampler: threading.Thread | None = None
 
     def follow(self, folder: Path, replica: int, position: int) -> None:
         self._file = folder / f"{FILES}{replica}-{position}"
         self._write(Phase.IMPORTS)
+        # A thread that was made before the rank's fork would count as ended, and ``join`` would not wait.
+        self._sampler = threading.Thread(target=self._sample, name="fthsdp-start-phase", daemon=True)
         self._sampler.start()
 
     def enter(self, phase: Phase) -> None:
         self._is_told.set()
-        if self._sampler.is_alive():
+        if self._sampler is not None:
             self._sampler.join()
         if self._phase is not Phase.STARTED:
             self._write(phase)
