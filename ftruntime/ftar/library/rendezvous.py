@@ -89,6 +89,7 @@ class Rendezvous:
         for peer in list(self._sponsors):
             self.forget(peer)
         self._server.close()
+        self._own = None  # the TCPStore keeps its descriptors while anything refers to it
         self._calls.close()
 
     def come(
