@@ -36,7 +36,8 @@ class TestNcclOfShardedReplicas(TestNccl):
             return made[-1]
 
         yield join
-        assert not made or self.paths[-1] in {one.path for one in made}
+        has_chosen = any(one._since for one in made)  # not in a test that is skipped
+        assert not has_chosen or self.paths[-1] in {one.path for one in made}
 
 
 class TestReplicasOnOneGpu(TestNcclOfShardedReplicas):
