@@ -50,6 +50,7 @@ def kernel_modules(packages):
 def shared_folders(packages):
     """Return the folders that the guest may read, by their tags."""
     needed = {Path("/usr"), Path(sys.prefix), Path(sys.base_prefix), ROOT, packages, cache_folder()}
+    needed |= {Path(entry) for entry in sys.path if entry.endswith("site-packages")}  # of other environments
     outermost = sorted(folder for folder in needed if needed.isdisjoint(folder.parents))
     return {f"share{number}": folder for number, folder in enumerate(outermost)}
 
