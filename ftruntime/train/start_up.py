@@ -50,6 +50,7 @@ from .configure import job_config
 from .execution import Execution
 from .feeds import Feed
 from .feeds._epoch_steps import order_seed
+from .feeds._whole_batches import DIGEST
 from .feeds.feed import FeedState
 from .feeds.indexed import IndexedFeed
 from .feeds.iterated import IteratedFeed
@@ -380,8 +381,9 @@ class StartUp:
             head = self._resumption.found.head
             if not same_data and (earlier := self._resumption.earlier_data_digest) != "":
                 config = msgspec.structs.replace(config, initial_digest=earlier or ANY_DATA)
-                if (state := self._feed.state) and "order" in state.values:  # it hashes the content too
-                    state.values["order"] = (state.earlier or {}).get("order", 0)
+                if state := self._feed.state:
+                    for name in state.values.keys() & {"order", DIGEST}:  # they hash the data too
+                        state.values[name] = (state.earlier or {}).get(name, 0)
             elif program and me.checkpoints and me.replicas > 1 and (head is None or not head.end.step):
                 own = msgspec.structs.replace(program.own, order=config.initial_digest)
                 job = self._resumption.job_id, self.phase.number

@@ -170,7 +170,8 @@ def job_of(example, folder, state=None, **config):
 
 
 def assert_keeps_batches(trained, plain, habits):
-    """Only rows that pad may be missing, and none of them if the plain loop has full batches alone."""
+    """Only rows that pad may be missing, and none of them if the plain loop has full batches alone. One
+    stays only so that its batch does not have a single row."""
     for batch in trained:
         assert any(set(batch) <= set(one) for one in plain), f"{batch} mixes batches of {plain}"
     rows, plain_rows = Counter(chain(*trained)), Counter(chain(*plain))
@@ -178,6 +179,11 @@ def assert_keeps_batches(trained, plain, habits):
     is_full = not habits.yields_batches and {len(batch) for batch in plain} == {habits.batch} != {1}
     if is_full or habits.ranks == 1 or max(plain_rows.values()) == 1:
         assert Counter(trained) == Counter(plain)
+    elif not habits.yields_batches:
+        assert Counter(batch for batch in trained if len(batch) == 1) <= Counter(plain), "a single row"
+        size = sum(habits.groups)
+        if len(plain_rows) == size and plain_rows.total() < size + habits.ranks * habits.batch:
+            assert rows.total() - size <= sum(len(batch) == 2 for batch in trained), "padding is trained"
 
 
 @mock.patch("ftruntime.stalled_disk.MOMENT_S", 60)  # so that no mark is still being written

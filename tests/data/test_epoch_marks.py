@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from ftruntime.protocol.config import Origin
+from ftruntime.train.feeds._epoch_marks import hash_of
 from tests.data.drawn_samplers import Drawn, Example, Habits, job_of
 from tests.data.fed import FedJob
 
@@ -223,3 +224,59 @@ def test_every_rank_of_a_sampler_that_splits_finds_the_mark_of_the_first(tmp_pat
     monkeypatch.setattr(Drawn, "__iter__", lambda self: listed.append(self.epoch) or list_rows(self))
     job.step()
     assert listed == [job.trained[-1].epoch] * 4 and listed[0] == 25
+
+
+class Table:
+    def __init__(self):
+        self.values = np.zeros(len(ROWS), int)
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __getitem__(self, index):
+        return self.values[index]
+
+
+class FillsInSetEpoch(ByEpoch):
+    def __init__(self, table):
+        self.table = table
+
+    def set_epoch(self, epoch):
+        self.table.values[:] = epoch
+
+    def rows(self):
+        return ROWS
+
+
+class FillsInIter(ByEpoch):
+    __init__ = FillsInSetEpoch.__init__
+
+    def rows(self):
+        self.table.values[:] = self.epoch
+        return ROWS
+
+
+@pytest.mark.parametrize(
+    ("kind", "workers"),
+    [(FillsInSetEpoch, workers) for workers in ("none", "new", "persistent")]
+    + [(FillsInIter, workers) for workers in ("none", "new")],
+)
+def test_a_dataset_that_the_sampler_changes_follows_the_epochs_through_a_restart(kind, workers, tmp_path):
+    def make():
+        options = {"num_workers": int(workers != "none"), "persistent_workers": workers == "persistent"}
+        return DataLoader(table := Table(), 10, sampler=kind(table), **options)
+
+    with closing(FedJob(make, 1, 1, 10, tmp_path, epochs=4)) as job:
+        restart_and_step(job.run(9))
+        assert job.run().values() == [epoch for epoch in range(4) for _ in ROWS]
+
+
+@pytest.mark.parametrize("indices", [np.arange(600), torch.arange(600)], ids=["numpy", "torch"])
+def test_indices_are_not_pickled_one_by_one(indices):
+    for shaped in (
+        list,
+        lambda rows: [list(rows[:300]), None, list(rows[300:])],
+        lambda rows: {0: list(rows)},
+    ):
+        assert hash_of(shaped(indices), None) == hash_of(shaped(range(600)), None)
+        assert hash_of(shaped(indices), None) != hash_of(shaped(indices + 1), None)

@@ -2,7 +2,8 @@
 
 import random
 from collections import Counter
-from itertools import chain
+from dataclasses import replace
+from itertools import chain, cycle
 
 import pytest
 from torch.utils.data import DataLoader
@@ -11,7 +12,7 @@ from fthsdp import job_size
 from ftruntime.protocol.config import Origin
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.train.feeds._whole_batches import WholeBatches
+from ftruntime.train.feeds._whole_batches import DIGEST, WholeBatches
 from tests.data.drawn_samplers import OLD_STATE, Drawn, Example, Habits, check, job_of, loader_of, search
 from tests.data.fed import FedJob
 
@@ -72,3 +73,99 @@ def test_a_job_of_one_rank_keeps_its_places_under_another_batch_size():
 def test_drop_last_that_leaves_no_batch_is_refused(two_ranks):
     with pytest.raises(ConfigError, match=r"no batch of the sampler Drawn .* lower batch_size 4"):
         job_of(Example(Habits(ranks=2, batch=4, groups=(6,), drop_last=True)), None)
+
+
+class ByBatches:
+    """Pads 50 rows to a batch for each rank, and deals out batches. Its order is the same for any ranks."""
+
+    epoch = 0
+
+    def __init__(self, rank, ranks, batch):
+        self.rank, self.num_replicas, self.batch = rank, ranks, batch
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return (50 + self.padding()) // self.num_replicas
+
+    def padding(self):
+        return -50 % (self.batch * self.num_replicas)
+
+    def __iter__(self):
+        rows = random.Random(self.epoch).sample(range(50), 50)
+        rows += rows[: self.padding()]
+        batches = [rows[at : at + self.batch] for at in range(0, len(rows), self.batch)]
+        return chain(*batches[self.rank :: self.num_replicas])
+
+
+class PaddedOnce(ByBatches):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.extra = super().padding()
+
+    def padding(self):
+        return self.extra
+
+
+@pytest.fixture
+def job_with(monkeypatch):
+    def job(kind, ranks, batch=4, after=None):
+        monkeypatch.setenv("WORLD_SIZE", str(ranks))
+        samplers = (kind(rank, ranks, batch) for rank in cycle(range(ranks)))
+        make = lambda: DataLoader(range(50), batch, sampler=next(samplers), collate_fn=tuple)  # noqa: E731
+        return FedJob(make, 1, ranks, 48, epochs=8, **continuing(after) if after else {})
+
+    return job
+
+
+def continuing(job):
+    config = {"origin": Origin(job.steps, job.ledger), "streams": len(job.ledger)}
+    return {"state": job.feeds[0][0].state.state_dict(), "config": config}
+
+
+@pytest.mark.parametrize(("before", "after", "same_data"), [(4, 3, True), (3, 4, True), (4, 3, False)])
+def test_a_job_keeps_its_batches_with_other_ranks(job_with, before, after, same_data):
+    first = job_with(ByBatches, before).run(7)
+    if not same_data:
+        first.feeds[0][0].state.values.update({"order": 0, DIGEST: 0})
+    second = job_with(ByBatches, after, after=first).run()
+    whole = job_with(ByBatches, before).run()
+    found, expected = (
+        Counter((one.epoch, one.content) for one in trained if one.samples)
+        for trained in (first.trained + second.trained, whole.trained)
+    )
+    assert second.trained and found == expected
+
+
+@pytest.mark.parametrize(("kind", "ranks", "batch"), [(PaddedOnce, 3, 4), (ByBatches, 4, 2)])
+def test_a_sampler_that_cannot_list_the_jobs_batches_is_refused(job_with, kind, ranks, batch):
+    first = job_with(kind, 4).run(7)
+    with pytest.raises(ConfigError, match="give it 4 data-parallel ranks in a replica and batch_size 4"):
+        job_with(kind, ranks, batch, after=first)
+
+
+def test_a_batch_keeps_a_padding_row_rather_than_have_a_single_row(two_ranks):
+    habits = Habits(ranks=2, batch=8, groups=(35,), evens="pads to shares")
+    assert [one.samples for one in job_of(Example(habits, 1, epochs=1), None).run().trained] == [8] * 4 + [
+        2,
+        2,
+    ]
+    check(Example(habits))
+
+
+def test_drop_last_that_is_turned_on_later_is_reported_once(two_ranks, monkeypatch):
+    monkeypatch.setattr("ftruntime.train.feeds.indexed.say", (said := []).append)
+    first = job_of(Example(UNEVEN), None).run(1)
+    stored = continuing(first)
+    job_of(Example(replace(UNEVEN, drop_last=True)), None, stored["state"], **stored["config"])
+    (line,) = said
+    assert "drop_last=True is ignored" in line and "start a new job" in line
+
+
+@pytest.mark.parametrize("change", [{"batch": 3}, {"drop_last": True}])
+def test_a_job_that_begins_anew_with_other_batches_counts_its_epochs_again(change):
+    habits = Habits(ranks=1, batch=4, groups=(10,))
+    first = job_of(Example(habits), None)
+    second = job_of(Example(replace(habits, **change)), None)
+    assert first.feeds[0][0].state.counted.keys() != second.feeds[0][0].state.counted.keys()

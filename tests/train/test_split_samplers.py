@@ -239,13 +239,14 @@ def test_each_row_is_trained_once_in_each_epoch_through_a_kill_and_with_fewer_re
     assert run_job(partial(train, ByLength, tmp_path, kills=1, until=6), 2, tmp_path / "run", replicas=3) == 1
     assert (tmp_path / "steps").read_text() == "3" and trained(tmp_path).total() < 3 * len(ROWS)
     run_job(partial(train, ByLength, tmp_path), 2, tmp_path / "run", replicas=1)
-    assert trained(tmp_path) == dict.fromkeys(ROWS, 3)
     plain = []
     for rank, epoch in product(range(2), range(3)):
         loader = loader_of(ByLength, rank)
         loader.sampler.set_epoch(epoch)
         plain += [set(batch.tolist()) for batch in loader]
     assert all(any(set(batch) <= one for one in plain) for batch in batches_in(tmp_path))
+    # Each epoch's padding row stays, since its batch would otherwise have a single row.
+    assert trained(tmp_path) == Counter(row for batch in plain for row in batch)
 
 
 class DrawsSeed(DistributedSampler):

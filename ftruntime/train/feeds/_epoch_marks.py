@@ -14,6 +14,7 @@ from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 import torch
 import xxhash
 
@@ -22,6 +23,7 @@ from .bookmarks import Bookmark, Bookmarks
 from .content import fingerprint
 
 _DEPTH: Final = 4  # of samplers within samplers, which may refer to each other
+_PLAIN: Final = frozenset({int, float, str, type(None)})
 
 
 class EpochMark(NamedTuple):
@@ -73,8 +75,24 @@ def hash_of(value: Any, dataset: Any) -> str:
     digest = xxhash.xxh3_128()
     pickler = _ContentPickler(SimpleNamespace(write=digest.update), protocol=4)
     pickler.memo = {id(dataset): (0, dataset)}
-    pickler.dump(value)
+    pickler.dump(with_plain_indices(value, dataset))
     return digest.hexdigest()
+
+
+def with_plain_indices(value: Any, dataset: Any) -> Any:
+    """Replace NumPy's and torch's indices in ``value`` by Python's, which are many times quicker to hash."""
+    kind = type(value)
+    if kind is torch.Tensor:
+        return value if value.dim() else value.item()
+    if value is dataset:
+        return value
+    if kind is dict:
+        return dict(zip(value, with_plain_indices(list(value.values()), dataset), strict=True))
+    if kind in (list, tuple) and not _PLAIN.issuperset(map(type, value)):
+        return [
+            int(one) if isinstance(one, np.integer) else with_plain_indices(one, dataset) for one in value
+        ]
+    return value
 
 
 class _ContentPickler(pickle.Pickler):

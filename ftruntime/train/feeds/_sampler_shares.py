@@ -92,7 +92,8 @@ class AllShares:
 
     def each_row_once(self, microbatches: list[list[Any]]) -> list[list[Any]]:
         """Leave out the rows that only pad the shares. If all ``microbatches`` are full they stay so, since
-        the script may need that, as for batch normalization or fixed shapes."""
+        the script may need that, as for batch normalization or fixed shapes. For the same reason, no batch
+        is cut to a single row."""
         if all(len(batch) == self._batch for batch in microbatches):
             return microbatches
         if len(self.joined(microbatches)) == sum(map(len, microbatches)):
@@ -101,7 +102,8 @@ class AllShares:
         kept = []
         for batch in microbatches:
             if rows := [row for row in dict.fromkeys(batch) if row not in seen]:
-                kept.append(rows)
+                pair = max(batch.index(rows[0]) - 1, 0)
+                kept.append(rows if len(rows) > 1 else batch[pair : pair + 2])
                 seen.update(rows)
         return kept
 
@@ -145,6 +147,14 @@ def all_shares(sampler: Any, dataset: Any, batch: int) -> AllShares | None:
         return None  # it ignores the rank, or each rank shuffles all of the data
     listed = _Listed(share, shares, fingerprint(own), fingerprint(following))
     return AllShares(sampler, dataset, batch, listed)
+
+
+def with_shares(sampler: Any, dataset: Any, batch: int, shares: int) -> AllShares:
+    """Return ``sampler`` as so many ranks might list it. None of them confirms that, so the caller must."""
+    own = sampler.original if isinstance(sampler, AllShares) else sampler
+    joined = AllShares(own, dataset, batch, _Listed(0, shares, "", ""))
+    joined.keeps_padding = isinstance(sampler, AllShares) and sampler.keeps_padding
+    return joined
 
 
 def confirmed(joined: AllShares | None) -> AllShares | None:

@@ -11,7 +11,10 @@ from typing import Any, Final, NamedTuple
 
 from .feed import OF_SAMPLER
 
-KEYS: Final = tuple(OF_SAMPLER + name for name in ("whole batches from", "batch size", "drop_last"))
+KEYS: Final = tuple(
+    OF_SAMPLER + name for name in ("whole batches from", "batch size", "drop_last", "shares", "first epoch")
+)
+DIGEST: Final = KEYS[-1]
 
 
 class WholeBatches(NamedTuple):
@@ -19,18 +22,22 @@ class WholeBatches(NamedTuple):
     began with release 0.10, which left no places empty. The ledger counts places, so a job never changes it.
 
     drops_last:  whether short batches are left out, as by the loader's ``drop_last``
+    shares:      the number of the sampler's shares, on which its padding may depend
+    digest:      the hash of the first epoch's batches, with that padding; 0 if the job accepts any data
     """
 
     first: int
     batch: int
     drops_last: bool
+    shares: int = 1
+    digest: int = 0
 
     @classmethod
     def stored_in(cls, values: Mapping[str, int]) -> WholeBatches | None:
         if KEYS[0] not in values:
             return None
-        first, batch, drops_last = (values[key] for key in KEYS)
-        return cls(first, batch, bool(drops_last))
+        first, batch, drops_last, shares, digest = (values.get(key, 0) for key in KEYS)
+        return cls(first, batch, bool(drops_last), shares, digest)
 
     def as_values(self) -> dict[str, int]:
         return dict(zip(KEYS, map(int, self), strict=True))

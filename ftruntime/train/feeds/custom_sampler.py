@@ -9,13 +9,16 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain
 from typing import Any, Final, NamedTuple
+
+import numpy as np
 
 from ftruntime.protocol.errors import ConfigError
 
-from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of
+from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of, with_plain_indices
 from ._progress import Progress
-from ._sampler_shares import AllShares, batches_of, has_length, set_epoch
+from ._sampler_shares import AllShares, batches_of, has_length, set_epoch, with_shares
 from ._whole_batches import WholeBatches
 from .content import fingerprint, seeded
 from .shards import SHARDED
@@ -54,6 +57,24 @@ class Excerpt(NamedTuple):
         return self.located.get(number, (0, None))
 
 
+class DatasetEpoch:
+    """Keeps a process's ``dataset`` at the epoch that it reads, since ``sampler.set_epoch`` may change it."""
+
+    def __init__(self, sampler: Any, dataset: Any) -> None:
+        self._unused, self._dataset = sampler, dataset
+        self.number = 0  # that any copy of the sampler was last given in this process
+
+    @cached_property
+    def _sampler(self) -> Any:
+        return copy.deepcopy(self._unused, {id(self._dataset): self._dataset})
+
+    def enter(self, epoch: int) -> None:
+        if epoch != self.number:
+            self.number = epoch
+            with suppress(Exception), seeded(epoch):  # it may raise anything if it misses an epoch
+                set_epoch(self._sampler, epoch)
+
+
 class ReplayedOrder:
     """Gives random access to the order of a custom ``sampler``. Raises ConfigError if it cannot be replayed.
 
@@ -87,6 +108,7 @@ class ReplayedOrder:
         if not has_length(own):
             raise self._refusal("has no length")
         self._unused = self._copy(sampler)  # the script may go on to call its own sampler's set_epoch
+        self.dataset_epoch = DatasetEpoch(self._unused, dataset)
         self._cursors = [cursor := _Cursor(self._copy(self._unused))]
         began_s = time.monotonic()
         listing = self._listing(cursor)
@@ -94,7 +116,11 @@ class ReplayedOrder:
         self._epochs = [first := self._advance(cursor, listing)]
         self._first = fingerprint(first.places)
         self.size = self.near = first.end
-        self.places = self.size if whole is None else whole.batch * len(self._batches(listing, whole))
+        self.places = self.size
+        if whole is not None:
+            batches = self._batches(listing, whole)
+            self.places = whole.batch * len(batches)
+            self.whole = whole._replace(shares=_count_shares(sampler), digest=self._digest(batches))
         self.name = f"{type(own).__name__} {self._first}"
         self.batch_sizes = [len(batch) for batch in first.places if batch] if of_batches else []
 
@@ -107,6 +133,32 @@ class ReplayedOrder:
         if layout != self._layout:
             self._layout, self._cursors, self._epochs = layout, [], []
 
+    def fit(self, layout: WholeBatches) -> bool:
+        """List the shares that ``layout`` was made for, and return whether that gives its batches. If the
+        sampler cannot list those, its present shares may give the same."""
+        has_shares = layout.shares == _count_shares(self._unused)
+        if self.whole == layout._replace(first=0) or (has_shares and not layout.digest):
+            return True
+        samplers = [self._unused]
+        if not has_shares:
+            samplers.insert(0, with_shares(self._unused, self._dataset, layout.batch, layout.shares))
+        self._cursors, self._epochs = [], []
+        for sampler in samplers:
+            self._unused = sampler
+            with suppress(Exception):  # the script's code may raise anything for another number of ranks
+                listing = self._listing(_Cursor(self._copy(sampler)))
+                if self._digest(self._batches(listing, layout)) == layout.digest:
+                    return True
+                if not layout.digest and sampler is samplers[0]:
+                    if fingerprint(sampler.joined(listing)) == self._first:
+                        return True
+        return False
+
+    def _digest(self, batches: list[list[Any]]) -> int:
+        rows = with_plain_indices(list(chain.from_iterable(batches)), self._dataset)
+        packed = np.array(rows) if set(map(type, rows)) == {int} else rows
+        return int(fingerprint([np.array(list(map(len, batches))), packed])[:12], 16)
+
     def total(self, epochs: int, trained: int = 0) -> int:
         """Return the length of the first ``epochs`` epochs. It lists them all, unless a mark among the
         ``trained`` samples is confirmed."""
@@ -115,6 +167,7 @@ class ReplayedOrder:
         while cursor.epoch < epochs:
             progress.report(f"counting the samples of {self._kind}: epoch {cursor.epoch} of {epochs}")
             self._next(cursor)
+        self._cursors, self._epochs = [], []  # listing may have changed the dataset, and must do so again
         return cursor.start
 
     def epoch_of(self, number: int) -> int:
@@ -206,6 +259,7 @@ class ReplayedOrder:
     def _listing(self, cursor: _Cursor) -> list[Any]:
         """Return what the sampler yields in the cursor's epoch, or of ``AllShares`` its microbatches."""
         sampler = cursor.sampler
+        self.dataset_epoch.number = cursor.epoch
         set_epoch(sampler, cursor.epoch)
         with seeded(self.seed, cursor.epoch):
             if isinstance(sampler, AllShares):
@@ -245,3 +299,7 @@ class ReplayedOrder:
         return ConfigError(
             f"{self._kind} {reason}, so another replica cannot continue it: change that, or give {SHARDED}"
         )
+
+
+def _count_shares(sampler: Any) -> int:
+    return sampler.listed.shares if isinstance(sampler, AllShares) else 1

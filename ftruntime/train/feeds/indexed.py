@@ -25,10 +25,10 @@ from ftruntime.train.model.replica_collectives import of_first_rank
 
 from ._epoch_marks import EpochMarks
 from ._sampler_shares import REMEDY, confirmed
-from ._whole_batches import KEYS, WholeBatches
+from ._whole_batches import DIGEST, KEYS, WholeBatches
 from .agreement import Agreement
 from .content import attributes_of, fingerprint, reseed, sampled, seeded
-from .custom_sampler import Excerpt, ReplayedOrder
+from .custom_sampler import DatasetEpoch, Excerpt, ReplayedOrder
 from .damage import Damage, DamageLimit, SampleError, read_or_damage
 from .feed import OF_SAMPLER, Batch, Feed, FeedState, Share, runs_of, with_identity
 from .mixture import HISTORY, Mixture, continue_mixture
@@ -47,6 +47,7 @@ _GOLDEN = (5**0.5 - 1) / 2  # its first multiples are spread evenly, however few
 _NEAR_STEPS = 4  # by which a replica's place in a custom sampler may move, on top of an epoch, without a seek
 _FILLER_SAMPLES = 1024  # of a custom sampler that are tried for a filler, on top of a batch
 _EARLY_WARM_UP = OF_SAMPLER + "early warm-up"
+_START_ANEW = "load only its weights, and start a new job"
 
 
 @dataclass(frozen=True)
@@ -128,7 +129,7 @@ class IndexedFeed(Feed):
             return
         key = f"{epochs} epochs of {order.name}, seed {order.seed}"
         if (layout := WholeBatches.stored_in(self.state.values)) is not None:
-            key += f", whole batches from {layout.first}"
+            key += f", whole batches {layout[:-1]}"
         self.reuses_count = key in self.state.counted
         total = self.state.counted.get(key) or self._count()
         self.state.counted = {key: total} if isinstance(order, ReplayedOrder) else {}
@@ -226,7 +227,7 @@ class IndexedFeed(Feed):
         """Choose the constants of a custom sampler, which all processes of a run must share."""
         order, state = self._order, self.state
         saved = state.values
-        stored = dict(saved) if origin.ledger or saved["order"] else state.earlier
+        stored = dict(saved) if origin.ledger or saved["order"] or DIGEST in saved else state.earlier
         if state.begins_run and state.earlier is None and saved["order"] not in (0, order_id):
             stored = None  # a branch with other data
         for key in [key for key in saved if key.startswith(OF_SAMPLER)]:
@@ -236,6 +237,13 @@ class IndexedFeed(Feed):
         layout = order.whole if stored is None else WholeBatches.stored_in(stored)
         if layout is None and order.whole is not None and state.needed and state.begins_run:
             layout = order.whole._replace(first=self._samples_dealt(origin))
+        if layout and stored and not order.fit(layout):
+            # Other data has its own refusal, or a warning if the job accepts any data and begins a run.
+            if stored.get("order") == order_id or not (layout.digest or state.begins_run):
+                raise ConfigError(
+                    f"the sampler's batches are not those with which the job began: give it {layout.shares} "
+                    f"data-parallel ranks in a replica and batch_size {layout.batch}, or {_START_ANEW}"
+                )
         order.set_layout(layout)
         saved.update(layout.as_values() if layout else {})
         is_late = state.begins_run and self._samples_dealt(origin) > 2 * order.size
@@ -314,7 +322,7 @@ class IndexedFeed(Feed):
         ledger = config.origin.ledger
         what = f"the checkpoint was not trained on these {identity}, and is {sum(ledger)} samples in"
         if self._total and exhausted(ledger, self._striping.ends(slots)):
-            raise ConfigError(f"{what}, past the last epoch: load only its weights, and start a new job")
+            raise ConfigError(f"{what}, past the last epoch: {_START_ANEW}")
         say(f"{what}, which count as trained: this epoch will be incomplete")
 
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
@@ -330,9 +338,16 @@ class IndexedFeed(Feed):
             self._margin = _NEAR_STEPS * config.replicas * config.samples_per_step
             order.near = order.size + self._margin
             order.marks = self._marks(order, checkpoints, writes=share.part == 0)
+            layout, is_first = WholeBatches.stored_in(self.state.values), share.replica == share.part == 0
+            if is_first and layout and order.whole and layout.drops_last != order.whole.drops_last:
+                say(
+                    f"drop_last={order.whole.drops_last} is ignored, since the job began with "
+                    f"drop_last={layout.drops_last}: to change that, {_START_ANEW}"
+                )
         fillers = range(min(self.batch + min(max_damaged, _FILLER_SAMPLES), max(order.size, self.batch)))
         first = order.excerpt(fillers) if isinstance(order, ReplayedOrder) else order
         reader = _Reader(self._loader, first, self._seed, self.batch, max_damaged, self._last_epoch, shared)
+        reader.dataset_epoch = order.dataset_epoch if isinstance(order, ReplayedOrder) else None
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
         self._prefetcher = Prefetcher(reader, self._loader, depth, self._worker_seed(config))
@@ -408,6 +423,8 @@ class IndexedFeed(Feed):
         """Return the first batches of an epoch from new workers, as a plain loop would. The loop's body
         learns the epoch from these batches, so it may yet change the dataset before it takes them."""
         is_next = self._epoch is not None and epoch > self._newest_epoch  # lagging streams go back and forth
+        # Listing a custom sampler up to this epoch may have changed the dataset in place.
+        has_sought = self._epoch is None and epoch > 0 and isinstance(self._order, ReplayedOrder)
         self._epoch, self._newest_epoch = epoch, max(epoch, self._newest_epoch)
         if self._loader.persistent_workers:
             return self.batches(ranges, plan)
@@ -420,7 +437,7 @@ class IndexedFeed(Feed):
             batches[: len(fresh)] = fresh
             self._attributes = self._present_attributes()
 
-        read(is_next or self._attributes != self._present_attributes())
+        read(is_next or has_sought or self._attributes != self._present_attributes())
         self._read_again = read
         return batches
 
@@ -566,6 +583,8 @@ class _Reader(Dataset[Any]):
     """Reads and collates one batch, in a worker process if the loader has workers. ``shared`` says that other
     ranks read the same batch."""
 
+    dataset_epoch: DatasetEpoch | None = None
+
     def __init__(
         self,
         loader: DataLoader[Any],
@@ -618,6 +637,8 @@ class _Reader(Dataset[Any]):
 
     def _read(self, numbers: Numbers, order: Order | ReplayedOrder | Excerpt) -> Iterator[Any]:
         for epoch, located in groupby(map(order.locate, numbers), key=lambda pair: pair[0]):
+            if self.dataset_epoch is not None and order is not self._order:  # any epoch serves a filler
+                self.dataset_epoch.enter(epoch)
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
                 self._dataset.set_epoch(epoch)
             self._epoch = epoch
