@@ -12,13 +12,13 @@ import shlex
 import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from .after_import import when_imported
 from .copies import callers
-from .script_saves._recorder import Resumed, SaveRecorder
+from .script_saves._recorder import SaveRecorder
 from .step_count import StepCounter
 
 TENSOR_FILE: Final = re.compile(rb"PK|\x80|.{7}\0\{|\x89HDF|\x93NUMPY", re.DOTALL)  # the third is safetensors
@@ -27,6 +27,7 @@ EVENTS: Final = frozenset(
 )
 COMPILERS: Final = ("torch._inductor", "torch._dynamo", "torch._functorch", "triton")  # they keep caches
 DELETES: Final = re.compile(r"""(^|[\s;&|'"/])rm[\s'"]""")
+TRANSFERS: Final = re.compile(r"(?:^|[;&|]|\s-c)\s*(?:\S*/)?(mv|cp)\s([^;&|>]+)")
 ANEW: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 # These open files in native code, which raises no audit event. The columns are the module, the function, the
 # position and name of its path, and how it opens that.
@@ -35,15 +36,15 @@ NATIVE: Final = (
     ("safetensors.torch", "serialize_file", 1, "filename", ANEW),
     ("safetensors.torch", "safe_open", 0, "filename", os.O_RDONLY),
 )
+_inside: Final = threading.local()  # a watch opens files too
 
 
 class FileWatch(ABC):
-    """Tells its subclass of Python's file functions, ``torch.save``, safetensors and ``rm``, before they act.
-    An OSError or a ValueError there is ignored, because the script's own call will raise it."""
+    """Tells its subclass of Python's file functions, ``torch.save``, safetensors, ``rm``, ``mv`` and ``cp``,
+    before they act. An OSError or a ValueError there is ignored, since the script's call will raise it."""
 
     def __init__(self) -> None:
         self._is_watching = True  # an audit hook cannot be removed
-        self._inside = threading.local()  # the subclass opens files too
 
     def start(self) -> None:
         sys.addaudithook(self._audit)
@@ -83,14 +84,14 @@ class FileWatch(ABC):
         setattr(sys.modules[module], name, watched)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._is_watching or event not in EVENTS or getattr(self._inside, "is_set", False):
+        if not self._is_watching or event not in EVENTS or getattr(_inside, "is_set", False):
             return
-        self._inside.is_set = True
+        _inside.is_set = True
         try:
             with contextlib.suppress(OSError, ValueError):
                 self._see(event, arguments)
         finally:
-            self._inside.is_set = False
+            _inside.is_set = False
 
     def _see(self, event: str, arguments: tuple[Any, ...]) -> None:
         target = arguments[event in ("os.rename", "subprocess.Popen")]
@@ -98,6 +99,13 @@ class FileWatch(ABC):
             if DELETES.search(str(target)):
                 for path in _named_in(target):
                     self._will_remove(path)
+            for is_move, source, path in _transfers(target):
+                if is_move:
+                    self._will_remove(path)
+                    self._will_move(source, path)
+                else:
+                    for file in (source, *source.rglob("*")):
+                        self._will_write(path / file.relative_to(source), is_new=False)
             return
         if not isinstance(target, str | bytes | os.PathLike):
             return
@@ -118,11 +126,15 @@ def is_compilers_call() -> bool:
     return any(module.startswith(COMPILERS) for module in callers())
 
 
-def record_saves(folder: Path, counter: StepCounter) -> Resumed | None:
-    """Show the same file operations to a recorder, by which ``--resume`` finds the newest checkpoint. Return
-    the one that this start is given."""
+def record_saves(folder: Path, counter: StepCounter) -> None:
+    """Show the same file operations to a recorder, by which ``--resume`` finds the newest checkpoint."""
     recorder = SaveRecorder(folder, counter)
-    sys.addaudithook(recorder.audit)
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if not (event == "open" and getattr(_inside, "is_set", False)):
+            recorder.audit(event, arguments)
+
+    sys.addaudithook(audit)
     os.register_at_fork(after_in_child=recorder.forget)
     atexit.register(recorder.exiting)
     counter.on_note = recorder.noted
@@ -151,7 +163,6 @@ def record_saves(folder: Path, counter: StepCounter) -> Resumed | None:
     for module, name, position, keyword, flags in NATIVE:
         if flags == ANEW:
             when_imported(module, functools.partial(wrap, module, name, position, keyword))
-    return recorder.resumed
 
 
 def _named_in(command: Any) -> list[Path]:
@@ -160,3 +171,14 @@ def _named_in(command: Any) -> list[Path]:
     words = [word for part in parts for word in shlex.split(os.fsdecode(part).replace(";", " "))]
     patterns = [os.path.expanduser(os.path.expandvars(word)) for word in words]
     return [Path(name).absolute() for pattern in patterns for name in glob.glob(pattern)]
+
+
+def _transfers(command: Any) -> Iterator[tuple[bool, Path, Path]]:
+    """Yield whether ``command`` moves or copies, from where, and to where."""
+    is_line = isinstance(command, str | bytes | os.PathLike)
+    line = " ".join(map(os.fsdecode, [command] if is_line else command))
+    for program, words in TRANSFERS.findall(line):
+        *sources, last = [word for word in shlex.split(words) if not word.startswith("-")]
+        target = Path(os.path.expanduser(os.path.expandvars(last))).absolute()
+        for source in _named_in(shlex.join(sources)):
+            yield program == "mv", source, target / source.name if target.is_dir() else target

@@ -21,6 +21,7 @@ from .after_import import when_imported
 from .copies import refuse_copies, watch_until_joined
 from .resume_check import ResumeCheck
 from .script_saves._recorder import VARIABLE as SAVE_RECORDS
+from .script_saves._recorder import read_resumed
 from .step_count import EARLIER, Earlier, step_counter
 
 STDOUT: Final = "FTHSDP_STDOUT"
@@ -43,10 +44,12 @@ def prepare_rank() -> None:
     atexit.register(lambda: step_counter.note_error(getattr(sys, "last_value", None)))
     if os.environ.pop(BARE_LINE, ""):
         watch_until_joined(_AwaitRelaunch())
-    records = os.environ.pop(SAVE_RECORDS, "")  # first, so that the check sees the script's own paths
-    given = record_saves(Path(records), step_counter) if records else None
+    records = os.environ.pop(SAVE_RECORDS, "")
     if earlier := os.environ.pop(EARLIER, ""):
+        given = read_resumed(Path(records)) if records else None
         ResumeCheck(Earlier(*json.loads(earlier)), step_counter, given).start()
+    if records:  # last, so that the check sees its renames, for which it keeps a link and no copy
+        record_saves(Path(records), step_counter)
     when_imported("torch", _watch_start)
 
 

@@ -4,7 +4,7 @@
     -----------------------------------------------------------------  ---------------------------------
     the optimizer's own count is higher than at the first start        has resumed
     its weights are in a file that it has read, and wrote in training  has resumed
-    it has read the checkpoint that ``--resume`` has given it          has resumed
+    it has read what ``--resume`` names, and has a count or a weight   has resumed
     anything else, unless rank 0 has resumed                           has begun anew
 
 One that has begun anew trains on, and is stopped only when it is about to replace or delete a checkpoint of
@@ -25,7 +25,7 @@ import stat
 import sys
 import time
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -122,9 +122,6 @@ class ResumeCheck(FileWatch):
         elif path.name.endswith("config.json"):  # from_pretrained opens the weights beside it in native code
             self._read += filter(self._is_earlier_work, path.parent.glob("*.safetensors"))
 
-    def _has_read_given(self) -> bool:
-        return self._given is not None and any(map(self._given.knows, self._read))
-
     def _will_store_tensors(self) -> None:
         if self._counter.count.step:
             self._counter.note(has_written=True)
@@ -139,8 +136,6 @@ class ResumeCheck(FileWatch):
 
     def _will_replace(self, path: Path, is_rewritten: bool = True) -> None:
         if not (self._is_guarding and self._is_earlier_work(path)) or DRAFT.search(path.name):
-            return
-        if self._has_read_given():  # it saves again what it has loaded, so a copy would only cost time
             return
         if not self._is_checkpoint(path):
             if path.stat().st_size + sum(map(len, self._small.values())) <= SMALL_BYTES:
@@ -187,9 +182,9 @@ class ResumeCheck(FileWatch):
         if not has_resumed and not count and (loaded_at := _written_at(optimizer, read)):
             self._counter.note(loaded_at=loaded_at)
             has_resumed = True
-        has_resumed |= (
-            self._has_read_given()
-        )  # the count of a second optimizer, or of a later launch, may be low
+        if not has_resumed and self._given and any(map(self._given.knows, self._read)):
+            # A second optimizer may have a low count, and may train new layers too.
+            has_resumed = bool(count or _written_at(optimizer, read, any))
         if not (self._is_guarding and earlier.has_stepped) or self._agree(has_resumed):
             self.remove()
             return
@@ -253,12 +248,12 @@ def _is_binary(path: Path) -> bool:
         return re.search(rb"^\x80|\0", file.read(4096)) is not None  # a pickle begins with 0x80
 
 
-def _written_at(optimizer: Any, files: list[Path]) -> float:
-    """Return when the newest of ``files`` was written if they hold the optimizer's weights, or else 0.
-    torch.save, DCP, safetensors, NumPy and pickle all store a tensor's bytes as they are."""
+def _written_at(optimizer: Any, files: list[Path], enough: Callable[[Iterator[bool]], bool] = all) -> float:
+    """Return when the newest of ``files`` was written if they hold ``enough`` of the optimizer's weights, or
+    else 0. torch.save, DCP, safetensors, NumPy and pickle all store a tensor's bytes as they are."""
     with contextlib.suppress(Exception):  # the tensors are the script's, and may be of any class
         samples = list(_samples(optimizer)) if files else []
-        if samples and all(any(_holds(file, forms) for file in files) for forms in samples):
+        if samples and enough(any(_holds(file, forms) for file in files) for forms in samples):
             return max(file.stat().st_mtime for file in files)
     return 0.0
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import glob
 import json
 import os
 import re
@@ -20,6 +21,7 @@ from ftruntime._file_watch import TENSOR_FILE, FileWatch, is_compilers_call
 from ftruntime._kept_files import INDEX, KeptFiles
 from ftruntime.protocol.description import some
 from ftruntime.script_saves._names import CHECKPOINT, LOG_FILE
+from ftruntime.step_count import file_time
 
 OTHER_WEIGHTS: Final = re.compile(r"^\.metadata$|\.(bin|onnx|gguf)$")
 # In the working folder, weights lie beside results that a user wants renewed. These belong to the weights.
@@ -41,11 +43,12 @@ class EarlierWeights(FileWatch):
 
     def _will_write(self, path: Path, is_new: bool) -> None:
         if self._is_precious(path := path.resolve()):
-            # The script then writes a new file, and nothing need be copied.
-            is_moved = is_new and os.access(path, os.W_OK) and os.access(path.parent, os.W_OK)
+            is_moved = os.access(path, os.W_OK) and os.access(path.parent, os.W_OK)
             self._keep(path, is_rewritten=not is_moved)
-            if is_moved:
+            if is_moved:  # the script gets a new file, since a kept link would change with the old one
                 path.unlink()
+                if not is_new:
+                    shutil.copy(self._kept[os.getpid()].copies[path], path)
 
     def _will_remove(self, path: Path) -> None:
         for file in self._precious_in(_in_real_folder(path)):
@@ -91,7 +94,9 @@ class EarlierWeights(FileWatch):
         try:
             kept.keep(path, is_rewritten)
             with _list_in(self._folder).open("a") as listed:
-                listed.write(json.dumps([str(path), str(kept.copies[path]), str(moved_to)]) + "\n")
+                listed.write(
+                    json.dumps([str(path), str(kept.copies[path]), str(moved_to), file_time()]) + "\n"
+                )
         except OSError as error:
             if os.path.lexists(path):  # or else another rank has kept it
                 raise RuntimeError(
@@ -114,23 +119,25 @@ def put_back(folder: Path) -> PutBack:
     except FileNotFoundError:
         return PutBack([], [])
     entries = list(map(json.loads, listed.read_text().splitlines()))
-    folders = {os.path.dirname(copy) for _, copy, _ in entries}
+    folders = {os.path.dirname(copy) for _, copy, *_ in entries}
     moved_to: dict[str, str] = {}  # the first path of each file that the script has moved, by its new one
     restored: dict[str, None] = {}
     said = PutBack([], [])
-    for path, _, target in entries:
+    for path, _, target, _ in entries:
         if target:
             moved_to[target] = moved_to.get(path, path)
-    arrived = set[str]()
-    for path, copy, target in entries:
+    settled = set[str]()  # what the script puts there afterwards is not the user's, whatever its time says
+    for path, copy, target, kept_unix_s in entries:
         try:
-            has_moved_file = path in moved_to and path not in restored
-            if path not in arrived and _restore(Path(copy), Path(path), has_moved_file):
-                restored[path] = None
+            if path not in settled and os.path.lexists(copy):
+                settled.add(path)
+                if not (os.path.lexists(path) and os.path.samestat(os.lstat(path), os.lstat(copy))):
+                    _restore(Path(copy), Path(path), kept_unix_s)
+                    restored[path] = None
         except OSError as error:
             folders.discard(os.path.dirname(copy))
             said.problems.append(f"{path} cannot be put back ({error.strerror}), and is kept as {copy}")
-        arrived.add(target)
+        settled.add(target)
     for target, path in moved_to.items():
         with contextlib.suppress(OSError):  # or each dry run would leave another name for the same weights
             if path in restored and target not in restored and _is_same_version(path, target):
@@ -153,16 +160,18 @@ def left_behind() -> list[str]:
     ]
 
 
-def _restore(copy: Path, path: Path, has_moved_file: bool) -> bool:
-    """Move ``copy`` to ``path``, unless an older file is there. The copy may be a placeholder that another
-    rank, or a dry run beside this one, has just written. Return whether it was moved. Raises OSError."""
-    kept_ns = copy.lstat().st_mtime_ns
-    if os.path.lexists(path) and path.lstat().st_mtime_ns <= kept_ns and not has_moved_file:
-        return False
+def _restore(copy: Path, path: Path, kept_unix_s: float) -> None:
+    """Move ``copy`` to ``path``. Raises OSError."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.unlink(missing_ok=True)  # a copy from another file system would follow a new link
     shutil.move(copy, path)
-    return True
+    # A dry run beside this one may have kept our placeholder, and would put that back.
+    for other in copy.parent.parent.glob(f".fthsdp-kept-*/*-{glob.escape(path.name)}"):
+        with contextlib.suppress(OSError):
+            is_listed = os.fsencode(f"{other.name}\t{path}\n") in other.with_name(INDEX).read_bytes()
+            written_s = other.lstat().st_mtime
+            if is_listed and written_s >= kept_unix_s and written_s > path.lstat().st_mtime:
+                other.unlink()
 
 
 def _is_same_version(path: str, other: str) -> bool:

@@ -24,7 +24,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from ._names import DRAFT, NUMBERED, kind_of_file
+from ._names import DRAFT, kind_of_file, step_in_name
 from ._recorder import Resumed
 from ._saves import File, Save, is_cut_off, read_saves
 
@@ -82,7 +82,7 @@ def files_at_risk(folder: Path) -> list[Path]:
     found = []
     for save in reversed(saves):
         files = [file for file in save.files if not file.is_replaced and os.path.exists(file.path)]
-        files = [file for file in files if file.whole or not DRAFT.search(file.path.name)]
+        files = [file for file in files if not _is_mere_draft(file)]
         # A kill in the script's first save has cost no checkpoint, so the script may begin anew.
         if _may_hold_weights(files) and (has_lost_work or not all(map(_is_unfinished, files))):
             found += [file.path for file in files if file.begun.is_binary]
@@ -94,6 +94,12 @@ def _may_hold_weights(files: list[File]) -> bool:
     files = [file for file in files if file.begun.is_binary]
     sizes = [file.whole.size if file.whole and not file.has_optimizer else -1 for file in files]
     return bool(files) and (-1 in sizes or sum(sizes) >= files[0].begun.least_bytes)
+
+
+def _is_mere_draft(file: File) -> bool:
+    """A script may delete its checkpoint before it renames a whole draft. The recorder never does."""
+    is_recorders = file.path.match(".*.partial")
+    return is_recorders or (file.whole is None and bool(DRAFT.search(file.path.name)))
 
 
 def _is_unfinished(file: File) -> bool:
@@ -144,9 +150,10 @@ def _is_complete(save: Save, named: File, earlier: list[Save], is_alone: bool) -
     if alike:
         needed = functools.reduce(operator.and_, alike)
         return save.kinds[named.kind] >= needed[named.kind] if is_alone else needed <= save.kinds
+    if save.is_repeat:  # it is only taken to have an optimizer, and may be an evaluation's results
+        return is_alone or (named.is_enough and save.is_closed and not save.writers)
     has_metadata = any(file.path.name == ".metadata" for file in save.files)
-    has_trained_on = save.is_repeat and not save.writers and named.is_enough
-    return is_alone or (save.is_closed and (save.has_exited or has_metadata or has_trained_on))
+    return is_alone or (save.is_closed and (save.has_exited or has_metadata))
 
 
 def _needs(named: File, other: File, is_alone: bool, recorded: list[Save]) -> bool:
@@ -168,8 +175,8 @@ def _needs(named: File, other: File, is_alone: bool, recorded: list[Save]) -> bo
 
 
 def _updates(named: File, earlier: list[Save]) -> int:
-    """Return the number in the name of ``named`` that changes from save to save, or 0 if a word says
-    which is the step. The optimizer's count decides only in doubt, since SGD's begins anew in each life."""
+    """Return the number in the name of ``named`` that changes from save to save. The optimizer's count
+    decides only in doubt, since SGD's begins anew in each life."""
     updates, own = named.save.updates, _numbers(named)
     others = (save for save in earlier if all(file.path != named.path for file in save.files))
     files = (file for save in others for file in save.files if file.kind == named.kind)
@@ -177,8 +184,8 @@ def _updates(named: File, earlier: list[Save]) -> int:
     changed = min(({new for new, old in pair if new != old} for pair in pairs), key=len, default=set[int]())
     if not changed or changed & {updates, updates - 1}:
         return updates
-    if NUMBERED.search(f"{named.path.parent.name}/{named.path.name}"):
-        return 0
+    if (after_word := step_in_name(named.path, updates=0)) in changed:
+        return after_word
     return changed.pop() if len(changed) == 1 else updates
 
 

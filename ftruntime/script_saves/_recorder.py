@@ -3,7 +3,7 @@
 A *save* is what the ranks write between two optimizer steps. A thread's files belong to the step at which the
 optimizer's state was last taken. Each process has its own file of records, since appends of several hosts
 would overwrite each other on NFS. Before its first step a script has nothing new to save, so those files are
-recorded only if it has resumed, and may replace its checkpoint.
+recorded only once it has opened the checkpoint that it was given, which they may replace.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Resumed(NamedTuple):
     def knows(self, path: Path) -> bool:
         """Return whether ``path`` has one of the names, or a draft's name that is made of one."""
         kind = kind_of_file(path.name)
-        return any(name in kind for name in self.names)
+        return any(name in kind for name in self.names) and path.suffix not in (".py", ".pyc")
 
 
 def note_resumed(folder: Path, resumed: Resumed | None) -> None:
@@ -117,7 +117,8 @@ class SaveRecorder:
         self._ranks = int(os.environ["WORLD_SIZE"])
         self._numbers = itertools.count()
         self._pid = os.getpid()
-        self.resumed = resumed = read_resumed(folder)
+        self._resumed = resumed = read_resumed(folder)
+        self._has_loaded = False  # what it writes before that, such as its initial weights, is no checkpoint
         self._count = 0  # the counter's
         self._now = _Save(0, resumed.updates if resumed else 0)
         # The last for which the optimizer's state was taken. Before the first step, no hook shows that.
@@ -140,6 +141,9 @@ class SaveRecorder:
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Take in one of Python's audit events."""
+        if event == "open" and self._resumed and not (self._has_loaded or arguments[2] & os.O_WRONLY):
+            read = _absolute(arguments[0])
+            self._has_loaded = read is not None and self._resumed.knows(read)
         if event not in EVENTS or not self._is_recording():
             return
         if event == "open" and not (arguments[2] & (os.O_TRUNC | os.O_CREAT) and ~arguments[2] & os.O_APPEND):
@@ -246,17 +250,20 @@ class SaveRecorder:
         count = self._counter.count
         if getattr(self._inside, "is_set", False) or count.has_trainer:
             return False
-        return bool(count.step or (self.resumed and os.getpid() == self._pid))  # no worker of a loader
+        return bool(count.step or (self._has_loaded and os.getpid() == self._pid))  # no worker of a loader
 
     def _is_saved_again(self, path: Path) -> bool:
-        return not self._now.step and self.resumed is not None and self.resumed.knows(path)
+        return not self._save().step and self._resumed is not None and self._resumed.knows(path)
 
     def _is_in_background(self) -> bool:
         return threading.current_thread() is not threading.main_thread()
 
     def _save(self) -> _Save:
         taken = self._taken
-        return taken if taken and taken.step and self._is_in_background() else self._now
+        # An optimizer whose step is compiled is not listed, and no later taking of its state would be seen.
+        if taken and self._is_in_background() and (taken.step or self._counter.optimizers):
+            return taken
+        return self._now
 
     def _begin(self, path: Path, has_tensors: bool = False) -> _File | None:
         """Record that the script begins to write ``path``, unless that is no part of a checkpoint."""
@@ -294,7 +301,7 @@ class SaveRecorder:
                 self._open[path] = self._open.pop(source)
         elif LOG_FILE.search(path.name) or TEXT.search(path.name):
             return
-        elif source.is_file() and not source.is_symlink() and not CHECKPOINT.search(source.name):
+        elif source.is_file() and not source.is_symlink() and _may_be_draft(source):
             # Native code may have written it. The audit event comes before the rename.
             is_named = CHECKPOINT.search(path.name) or self._is_saved_again(path)
             if is_named and (file := self._begin(path)) is not None:
@@ -348,6 +355,11 @@ class SaveRecorder:
             if not self._has_warned:
                 self._has_warned = True
                 print(f"--resume may miss this rank's checkpoints: {error}", file=sys.stderr)
+
+
+def _may_be_draft(source: Path) -> bool:
+    """Return False for what looks like a checkpoint in a rotation. A kept copy that is put back is none."""
+    return not CHECKPOINT.search(source.name) or bool(UNRELATED.search(str(source)))
 
 
 def _absolute(path: Any) -> Path | None:

@@ -3,12 +3,13 @@
 import os
 import pickle
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
 TRAINED = """last.pt best.pt state.pkl renamed.pt adapter.safetensors rotated-1.pt rotated-2.pt removed.pt
 export/model.safetensors export/config.json out/checkpoint-100/model.bin out/checkpoint-100/state.json
-out/latest.txt""".split()
+out/latest.txt moved.pt copied.pt base.pt from-base.pt""".split()
 
 if __name__ == "__main__":
     import torch
@@ -36,6 +37,10 @@ if __name__ == "__main__":
         os.remove("export/model.safetensors")
         save_file(weights, "export/model.safetensors")
         save_file(weights, "adapter.safetensors")
-        os.system("rm removed.pt")
+        os.system("rm removed.pt; cp -f renamed.pt copied.pt")
+        torch.save(weights, "draft")
+        subprocess.run(["mv", "draft", "moved.pt"], check=True)
+        shutil.copy2("base.pt", "from-base.pt")  # which then has an older time than before
+        torch.save(weights, "from-base.pt")
     torch.save(weights, "last.pt")  # at every rank
     sys.exit(len(sys.argv) - 1)

@@ -28,6 +28,7 @@ def folder(tmp_path):
     for name in [*TRAINED, "result.json"]:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(content(name) if name.endswith(("pt", "pkl")) else name.encode())
+    os.utime(folder / "base.pt", (1e9, 1e9))
     shutil.copy(overwriting_program.__file__, folder / "train.py")
     return folder
 

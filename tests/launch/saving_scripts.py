@@ -7,10 +7,12 @@ the script must continue from its last whole checkpoint, or the job must end wit
 """
 
 import contextlib
+import copy
 import gc
 import io
 import itertools
 import json
+import math
 import os
 import pickle
 import random
@@ -23,6 +25,7 @@ import time
 import traceback
 import warnings
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -57,6 +60,8 @@ class Habits:
     stage_steps: int  # after which it makes another optimizer
     every: int
     at_top: bool  # it saves before a step, and so again after it has loaded
+    saves_first: bool  # its initial state, before it loads
+    falls_back: bool  # in its second start it fails to load what it has read, and trains anew
     name: str  # of a checkpoint's file or folder
     parts: str
     writer: str
@@ -74,24 +79,28 @@ class Habits:
         ranks, every = pick([1, 1, 2]), pick([3, 4, 6])
         parts = pick(["one"] * 6 + ["several", "several", "shards" if ranks > 1 else "dcp"])
         if parts == "one":
-            name = pick(["last.pt", "last.pt", "last.pt", "step_{}.pt", "{}.pt", "{}/state.pt", "gpt2-{}.pt"])
+            name = pick(
+                ["last.pt", "last.pt", "last.pt", "step_{}.pt", "{}.pt", "{}/state.pt", "model_7b/{}.pt"]
+            )
         else:
             name = pick(["step-{}", "step-{}", "{}", "last"])
         texts = (
             ["{step}"] * ("{}" in name) + ["{file}"] * (parts == "one") + ["--resume"] * ("{}" not in name)
         )
         texts += ["{folder}"] * (parts != "one" or name in ("last.pt", "{}/state.pt"))
-        writer = pick(["path"] * 5 + ["rename", "rename", "open", "pickle"])
+        writer = pick(["path"] * 5 + ["rename", "rename", "open", "pickle"] + ["thread"] * (parts == "one"))
         return cls(
             ranks=ranks,
             optimizer=pick(["Adam", "Adam", "SGD"]),
             stage_steps=pick([0, 0, 2 * every, 7]),
             every=every,
             at_top=pick([False, False, True]),
+            saves_first="{}" in name and pick([False] * 4 + [True]),
+            falls_back=pick([False] * 20 + [True]),
             name=name,
             parts=parts,
             writer="path" if parts == "dcp" else writer,
-            keep=pick([0, 0, 1, 2]) * ("{}" in name),
+            keep=pick([0, 0, 1, 2]) * ("{}" in name and writer != "thread"),
             has_copy=parts == "one" and "{}" in name and pick([False, False, True]),
             best=pick(["", "", "", "weights", "weights and step", "weights and step", "everything"]),
             best_every=pick([every, every, 2, 5]),
@@ -125,7 +134,7 @@ class Habits:
         for path in filter(Path.exists, paths):
             with contextlib.suppress(Exception, dcp.CheckpointException):
                 state = self.read(path)
-                steps.update([state["step"]] * ("optimizer" in state))
+                steps.update([state["step"]] * ("optimizer" in state and state["step"] > 0))
         return steps
 
 
@@ -144,10 +153,11 @@ class Script:
 
     def __init__(self, habits, rank, arguments, kill, peer):
         self.habits, self.rank, self.arguments, self.peer = habits, rank, arguments, peer
-        self.steps_left, self.moments_left = kill
+        self.kill, self.steps_left, self.moments_left = kill, math.inf, 0
         self.log = os.open("log", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         self.model = torch.nn.Sequential(torch.nn.Linear(16, 16), torch.nn.Linear(16, 1))
         self.step = 0
+        self.in_thread = None  # a save that a thread writes after the next step
 
     def __reduce__(self):
         self.moment()
@@ -158,9 +168,9 @@ class Script:
         if self.moments_left < 0:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def say(self, what):
+    def say(self, what, step=0):
         if self.rank == 0:
-            os.write(self.log, f"{what} {self.step}\n".encode())
+            os.write(self.log, f"{what} {step or self.step}\n".encode())
 
     def barrier(self):
         if self.peer is not None:
@@ -178,6 +188,9 @@ class Script:
         if habits.text == "{folder}" and habits.parts == "one":
             path /= Path(habits.name).name
         state = habits.read(path)
+        if habits.falls_back and not habits.is_asked and os.environ["FTHSDP_LIFE"] == "1":
+            self.say("falls")
+            return
         self.model.load_state_dict(state["model"])
         if "optimizer" in state:  # as in DeiT
             self.optimizer.load_state_dict(state["optimizer"])
@@ -185,7 +198,7 @@ class Script:
 
     def write(self, content, path, writer):
         path.parent.mkdir(parents=True, exist_ok=True)
-        content = content | {"step": self.step, "arguments": self.arguments * 40, "moment": self}
+        content = {"step": self.step, "arguments": self.arguments * 40, "moment": self} | content
         target = path.with_name("tmp.pt") if writer == "rename" and self.rank == 0 else path
         if writer in ("open", "pickle"):
             with open(path, "wb", buffering=0) as file:
@@ -210,13 +223,18 @@ class Script:
 
     def save(self):
         habits, path = self.habits, self.habits.path(self.step)
+        if habits.writer == "thread" and self.step:
+            self.in_thread = copy.deepcopy(self.state()) | {"step": self.step}, path, "path"
+            return
         if habits.writer in ("open", "pickle") or habits.parts in ("several", "dcp"):
             self.say("opens")  # and so gives up an earlier save of this step
         if habits.parts == "shards":
             self.write(self.state(), habits.files(path)[self.rank], habits.writer)
         elif self.rank == 0 and habits.parts == "dcp":
             dcp.save(
-                {"state": pickle.dumps(self.state() | {"step": self.step})}, checkpoint_id=path, no_dist=True
+                {"state": pickle.dumps(self.state() | {"step": self.step}), **self.model.state_dict()},
+                checkpoint_id=path,
+                no_dist=True,
             )
         elif self.rank == 0 and habits.parts == "several":
             model, optimizer, rest = habits.files(path)
@@ -246,10 +264,13 @@ class Script:
     def run(self):
         habits = self.habits
         self.new_optimizer()
+        if habits.saves_first:
+            self.save()
         if self.arguments:
             self.load()
         self.say("began")
         self.barrier()
+        self.steps_left, self.moments_left = self.kill
         sys.addaudithook(lambda event, _: event in ("open", "os.rename", "os.remove") and self.moment())
         while True:
             if habits.at_top:
@@ -263,6 +284,11 @@ class Script:
             self.step += 1
             self.say("trained")
             self.steps_left -= 1
+            if self.in_thread and self.rank == 0:
+                with ThreadPoolExecutor(1) as pool:
+                    pool.submit(self.write, *self.in_thread).result()
+                self.say("saved", self.step - 1)
+            self.in_thread = None
             self.moment()
             if not habits.at_top:
                 self.saves()
@@ -286,13 +312,14 @@ def live(habits, life, arguments, earlier, kill, victim):
         if not children[-1]:
             try:
                 gc.disable()
+                torch.manual_seed(0)
                 os.environ.update(shared | own)
                 os.dup2(os.open("errors", os.O_WRONLY | os.O_APPEND | os.O_CREAT), 2)
                 [other.close() for other in peers if other is not peer]
                 torch.set_num_threads(1)
                 torch.distributed.TCPStore = lambda *_, **__: torch.distributed.FileStore(f"store-{life}")
                 prepare_rank()
-                Script(habits, rank, arguments, kill if rank == victim else (1e9, 0), peer).run()
+                Script(habits, rank, arguments, kill if rank == victim else (math.inf, 0), peer).run()
             except BaseException:
                 os.write(2, traceback.format_exc().encode())
             os._exit(2)
@@ -336,6 +363,11 @@ def history(seed):
         kill = steps, draws.choice([0, draws.randrange(24)])
         count = live(habits, life, arguments, rule.earlier(0.0), kill, draws.randrange(habits.ranks))
         log = [(what, int(step)) for what, step in map(str.split, Path("log").read_text().splitlines())]
+        log = [(what, step) for what, step in log if step or what in ("began", "falls")]
+        if log[:1] == [("falls", 0)]:  # it may add files, but not replace its newest checkpoint
+            assert max(whole) in habits.whole_steps(), f"trains anew, and loses its checkpoint; {where}"
+            yield "met: a start that reads its checkpoint and trains anew"
+            return
         if not log or count.starts_over:  # it could not load what it was given, or the check has stopped it
             lost = [path for path, content in before.items() if contents().get(path) != content]
             assert not (lost and whole), f"has ended, and lost {lost}; {where}"
