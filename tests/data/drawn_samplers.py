@@ -11,7 +11,7 @@ import random
 import tempfile
 import time
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, count, cycle
 from pathlib import Path
 from unittest import mock
@@ -153,6 +153,12 @@ def plain_loop(habits, epochs):
     return found
 
 
+def has_equal_shares(habits):
+    """Return whether padding gives two neighbouring ranks the same rows, as if the rank were ignored."""
+    shares = [set(chain(*loader_of(replace(habits, drop_last=False), rank))) for rank in range(habits.ranks)]
+    return habits.ranks > 1 and any(shares[rank - 1] == own for rank, own in enumerate(shares))
+
+
 def job_of(example, folder, state=None, **config):
     habits = example.habits
     ranks = cycle(range(habits.ranks))
@@ -192,6 +198,9 @@ def check(example):
     habits, faults = example.habits, random.Random(example.faults)
     with tempfile.TemporaryDirectory() as name, mock.patch.dict(os.environ, WORLD_SIZE=str(habits.ranks)):
         folder, trained, first_whole = Path(name), [], 0
+        if has_equal_shares(habits):  # a real job is refused if its ranks' orders differ
+            assert len({feed._order.name for feed in job_of(example, None).feeds[0]}) > 1
+            return ["refused, since two shares are equal"]
         if example.began_earlier:
             old = job_of(example, folder, OLD_STATE).run(example.began_earlier, faults)
             order = old.feeds[0][0]._order
