@@ -25,7 +25,9 @@ from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
 from ftruntime.checkpoints.inventory import _restore_note, checkpoints_of, choose_checkpoints, job_id_of
+from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.object_path import is_url, location
+from ftruntime.checkpoints.phase_ends import STOPPED
 from ftruntime.checkpoints.unlisted import with_unlisted
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.driver.journal import LAUNCHER, Journal
@@ -675,8 +677,8 @@ class LaunchedJob:
         """Judge this launch. Exit status 1 does not tell a job that has failed from one that was stopped."""
         step = head.end.step if head else self._launcher.step
         asked = self._asked_to_stop
-        if head and head.finished and head.steering.goal is not None:
-            asked = "fthsdp tell has stopped the job"
+        if head and head.finished and head.steering.goal is not None and not self._script_has_stopped(head):
+            asked = "fthsdp tell or job.stop() has stopped the job"
         elif self._succeeded():
             return Ending("ended", "", step)
         # A replica that trained the last step and is given up has failed after the loop, as in an export.
@@ -685,6 +687,13 @@ class LaunchedJob:
             return Ending("stopped", asked, step)
         reasons = [*(saved if self.loses_steps else ()), self._gave_up, *self._failures()]
         return Ending("failed", "\n".join(filter(None, reasons)), step)
+
+    def _script_has_stopped(self, head: Head) -> bool:
+        """Whether ``job.stop()`` is known to have set the last step, which then counts as ``until`` does."""
+        note = folder_of(self._checkpoints, head.chain[0].lineage) / STOPPED
+        with contextlib.suppress(OSError, ConfigError):
+            return within(JOIN_S, partial(read_note, note, int)) == head.until
+        return False
 
     def _last_head(self) -> Head | None:
         if self._supervisor.script.is_plain:

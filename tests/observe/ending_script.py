@@ -36,6 +36,8 @@ def train():
             break
         for batch in step:
             step.backward(model(batch).sum() * (torch.nan if is_late and "nan" in WAYS else 1))
+        if step.number == 10 and "stops" in WAYS:
+            job.stop()
         if step.number == 4 and "unsaved" in WAYS:
             lose_the_volume()
         if step.number > 4:

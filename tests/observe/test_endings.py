@@ -42,6 +42,8 @@ ENDS = {
     "the last step": End(ONE, "", "", 0, "ended"),
     "the script leaves its loop": End(ONE, "breaks", "", 0, "ended"),
     "tell stop": End(ONE, "endless", "tell", 0, "stopped", "fthsdp tell"),
+    "job.stop()": End(ONE, "endless stops", "", 0, "ended"),
+    "job.stop() without a replica": End(TWO, "endless stops one_raises", "", 1, "dead", "the step fails"),
     "SIGTERM": End(ONE, "endless", "SIGTERM", 1, "stopped", "SIGTERM"),
     "Ctrl-C": End(ONE, "endless", "SIGINT", 1, "stopped", "SIGINT"),
     "SIGTERM in the export": End(ONE, "export_lasts", "SIGTERM", 1, "stopped"),
