@@ -15,7 +15,7 @@ from ftruntime.checkpoints.catalogue import RECORDED
 from ftruntime.observe import Report
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.report import JOB, STOPPED
-from ftruntime.observe.status import DOWN, UP, goodput, status
+from ftruntime.observe.status import ABSENT, DOWN, UP, goodput, status
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.record import Stance
 from ftruntime.protocol.store import View
@@ -67,7 +67,10 @@ class RunStatus:
         on nodes or another launcher may train on with it."""
         if found["status"] == DEAD:  # the store and the launcher are gone
             return True
-        is_final = ending.state not in ("running", "stopping") and found["step"] <= ending.step
+        if ending.state in ("running", "stopping"):  # unless it holds the folder, the launcher was killed
+            is_final = all(replica["state"] in (DOWN, ABSENT) for replica in found["replicas"])
+        else:
+            is_final = found["step"] <= ending.step
         return is_final and self.folder is not None and not is_claimed(self.folder)
 
     def _connection(self) -> Connect | None:

@@ -6,23 +6,28 @@ import contextlib
 import json
 import time
 from threading import Thread
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 from click.testing import CliRunner
 
 from fthsdp.commands import status as command
+from ftruntime.checkpoints.notes import write_note
+from ftruntime.launch import run_status
+from ftruntime.launch._history import FILE, Ending, History
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe import Failure, Report
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.failure_rows import failure_rows
 from ftruntime.observe.serve import LivePage
+from ftruntime.observe.status import status
 from ftruntime.observe.status_text import replica_rows
 from ftruntime.protocol import steering
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import MemberId
 from ftruntime.stores import DurableRegister
-from ftruntime.stores.at_rest import write_pulse
+from ftruntime.stores.at_rest import remains, write_pulse
 from ftruntime.stores.claim import Claim
 from tests.browser import needs_a_browser, opened
 from tests.protocol.test_steering import training
@@ -104,6 +109,23 @@ def test_a_job_whose_leaders_are_all_silent_is_stalled(tmp_path):
         found = RunStatus(str(tmp_path), "job").read()
     assert found["status"] == "stalled" and "no replica has reported for" in found["waits"][-1]
     assert command.frame(found)["states"] == ["waiting", "absent"], "the page draws no replica as training"
+
+
+@pytest.mark.parametrize("until", [0, 35])
+@pytest.mark.parametrize(("has_launcher", "has_ranks"), [(False, False), (True, False), (False, True)])
+def test_a_killed_launcher_shows_although_an_external_store_lives_on(
+    tmp_path, monkeypatch, until, has_launcher, has_ranks
+):
+    leave_behind(tmp_path, training(until=until))
+    view, reports, _, _ = remains(tmp_path / "store")
+    view = msgspec.structs.replace(view, leased=(MEMBER,) * has_ranks)
+    monkeypatch.setattr(run_status, "connect", lambda where, job: SimpleNamespace(job=job))
+    monkeypatch.setattr(run_status, "look", lambda at: status(view, reports))
+    (tmp_path / "lives").mkdir()
+    write_note(tmp_path / "lives" / FILE, History(0.0, ending=Ending("running")))
+    with contextlib.closing(Claim(tmp_path)) if has_launcher else contextlib.nullcontext():
+        found = RunStatus(str(tmp_path), "job").read()
+    assert (found["status"] == "dead") == (not has_launcher and not has_ranks)
 
 
 def test_a_full_disk_is_named(tmp_path):
