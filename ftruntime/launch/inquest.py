@@ -66,11 +66,9 @@ class Inquest:
 
     def _failure(self, replica: Replica, position: Position) -> FailureRecord | None:
         record, error = self._stored_failure(replica, position), self._blocked.get(replica)
-        if error is None or (record is not None and record.kind == BROKEN_GPU):
+        if error is None or (record is not None and record.kind != HANG):
             return record
-        if error.position == position:
-            return error.record
-        return None if record is None or record.kind == HANG else record  # it has waited for that rank
+        return error.record if error.position == position else None  # the others have waited for that rank
 
     def host_of(self, replica: Replica, position: Position) -> str:
         return self._hosts.node_of(replica, position).partition("/")[0] or host_name()

@@ -32,9 +32,8 @@ COMMUNICATION: Final = (
     "torch.distributed.rendezvous",
 )
 _JOINS: Final = (("threading", "_shutdown"), ("multiprocessing.util", "_exit_function"))
-# Within ``threading._shutdown``, pools first finish their tasks, and a job saves.
+# Within ``threading._shutdown``, pools of processes first finish their tasks, and a job saves.
 _LAST_TASKS: Final = (
-    ("concurrent.futures.thread", "_python_exit"),
     ("concurrent.futures.process", "_python_exit"),
     ("ftruntime.train.job", "_exiting"),
 )

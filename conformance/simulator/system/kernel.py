@@ -12,6 +12,7 @@ import itertools
 import math
 import os
 import random
+import sys
 import threading
 import zlib
 from collections.abc import Callable
@@ -107,6 +108,7 @@ class Task(greenlet):
         self.ident = next(kernel.numbers)
         self.turn = 0  # a wake-up counts only for the wait during which it was requested
         self.sleeps_until_s = 0.0
+        self.handles: BaseException | None = None  # while it is suspended
         process.tasks.append(self)
         self.wake(after_s)
 
@@ -191,7 +193,9 @@ class Kernel:
         task = self.task
         if until_s < math.inf:
             task.wake(until_s - self.now)
+        task.handles = sys.exception()
         self.hub.switch()
+        task.handles = None
         while task.process.interrupts and task is task.process.main:
             task.process.interrupts.pop(0)()
 

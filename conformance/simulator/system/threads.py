@@ -122,7 +122,11 @@ def _frames() -> dict[int, FrameType]:
     return {task.ident: task.gr_frame for task in kernel.process.tasks if task.gr_frame}
 
 
-def _now(*clock: int) -> float:
+def _exceptions() -> dict[int, BaseException | None]:
+    return {task.ident: task.handles for task in kernel.process.tasks}
+
+
+def _now() -> float:
     return kernel.now
 
 
@@ -131,7 +135,7 @@ CALLS: Final[dict[Any, dict[str, Any]]] = {
         "monotonic": _now,
         "monotonic_ns": lambda: int(1e9 * kernel.now),
         "perf_counter": _now,
-        "clock_gettime": _now,
+        "clock_gettime": lambda clock: 0.0 if clock < 0 else kernel.now,  # a thread's clock is negative
         "time": lambda: EPOCH_S + kernel.now,
         "time_ns": lambda: int(1e9 * (EPOCH_S + kernel.now)),
         "thread_time": lambda: 0.0,
@@ -150,5 +154,5 @@ CALLS: Final[dict[Any, dict[str, Any]]] = {
     },
     threading.Thread: {"start": _start, "join": _join, "is_alive": _is_alive, "__hash__": _hash},
     queue: {"SimpleQueue": SimpleQueue, "time": _now},
-    sys: {"_current_frames": _frames},
+    sys: {"_current_frames": _frames, "_current_exceptions": _exceptions},
 }

@@ -1,0 +1,230 @@
+"""What a rank shows its launcher after its loop, tick by tick, and what the launcher records of that."""
+
+import contextlib
+import os
+import queue
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from ftruntime.failure_record import COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, HANG, FailureRecord
+from ftruntime.heartbeat import RankError, Slot
+from ftruntime.launch.inquest import Inquest
+from ftruntime.launch.ranks import traffic
+from ftruntime.launch.ranks.families import WORKING_BYTES_PER_S, WORKING_SHARE
+from ftruntime.train.membership import _exit_watch
+
+LIBRARY = {"__name__": "torch.distributed.distributed_c10d"}
+exec("def barrier(meanwhile):\n    return meanwhile()", LIBRARY)
+barrier = LIBRARY["barrier"]
+
+
+def describe(error):
+    return RankError(FailureRecord(0, type(error).__name__, str(error)), 1, time.time(), 10.0)
+
+
+class Rank:
+    """Lets the test's thread be a rank's, and runs the ticks of its watch without their pauses."""
+
+    def __init__(self):
+        self.slot, self.watch = Slot.create(0), _exit_watch.ExitWatch()
+
+    def tick(self, count=1, before=lambda: None):
+        """Return in which of ``count`` ticks the rank has advanced."""
+        found = []
+        for _ in range(count):
+            before()
+            advances = self.slot.read_cleanup()[1]
+            self.watch._tick()
+            found.append(self.slot.read_cleanup()[1] > advances)
+        return found
+
+    @property
+    def error(self):
+        error = self.slot.read_cleanup()[2].error
+        return error and error.record.message
+
+    def catch(self, handler=lambda: None):
+        try:
+            raise StopIteration("first")
+        except StopIteration as error:
+            self.watch.failed(error, has_ended=False)
+            handler()
+            return error
+
+
+@pytest.fixture
+def rank(monkeypatch):
+    rank = Rank()
+    monkeypatch.setattr(Slot, "own", lambda: rank.slot)
+    rank.watch.open(describe)
+    rank.watch._is_watching = True
+    rank.watch.left_loop()
+    return rank
+
+
+@contextlib.contextmanager
+def threads(count):
+    """Start idle threads, and yield a function that lets each run a task."""
+    inboxes = [queue.SimpleQueue() for _ in range(count)]
+    done = queue.SimpleQueue()
+
+    def run(task):
+        for inbox in inboxes:
+            inbox.put(task)
+            done.get()
+
+    def serve(inbox):
+        while task := inbox.get():
+            done.put(task())
+
+    for inbox in inboxes:
+        threading.Thread(target=serve, args=[inbox], daemon=True).start()
+    try:
+        yield run
+    finally:
+        for inbox in inboxes:
+            inbox.put(None)
+
+
+def read_bytes():
+    return int(Path("/proc/thread-self/io").read_bytes().split()[1])
+
+
+@pytest.mark.parametrize("polls", [False, True])
+def test_the_watch_of_many_threads_reads_too_little_to_look_like_work(rank, polls):
+    with threads(100) as run:
+        before = read_bytes()
+        barrier(lambda: rank.tick(60, lambda: polls and run(int)))
+        assert (read_bytes() - before) / 60 < WORKING_BYTES_PER_S / 4
+
+
+def test_costly_scans_are_rare_and_show_an_upload_without_a_gap(rank, monkeypatch):
+    spent, sent = [0.0], [0]
+
+    def scan_many_sockets(pids):
+        spent[0] += 0.1
+        return {os.getpid(): {"socket": sent[0]}}
+
+    def upload():
+        sent[0] += 2 * WORKING_BYTES_PER_S
+
+    monkeypatch.setattr(traffic, "moved_bytes", scan_many_sockets)
+    monkeypatch.setattr(time, "thread_time", lambda: spent[0])
+    working, idle = barrier(lambda: (rank.tick(100, upload), rank.tick(100)))
+    assert all(working) and not any(idle[50:])
+    assert spent[0] / 200 < WORKING_SHARE / 4
+
+
+@pytest.mark.parametrize("to", ["file", "socket"])
+def test_an_upload_of_a_rank_without_an_error_advances(rank, tmp_path, to):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        sender, receiver = socket.create_connection(server.getsockname()), server.accept()[0]
+        with sender, receiver, threads(1) as run:
+
+            def upload():
+                if to == "file":
+                    return (tmp_path / "file").write_bytes(bytes(25_000))
+                return sender.sendall(bytes(25_000)), receiver.recv(25_000, socket.MSG_WAITALL)
+
+            working, idle = barrier(lambda: (rank.tick(30, lambda: run(upload)), rank.tick(30)))
+    assert all(any(working[start : start + 10]) for start in range(20)) and not any(idle[20:])
+
+
+def test_a_caught_error_gives_way_to_a_later_one(rank):
+    rank.catch()
+    rank.watch.failed(OSError("second"), has_ended=True)
+    assert rank.error == "second"
+
+
+def test_a_caught_error_gives_way_to_one_that_is_being_handled(rank):
+    rank.catch()
+    try:
+        raise OSError("second")
+    except OSError:
+        barrier(rank.tick)
+    assert rank.error == "second"
+
+
+@pytest.mark.parametrize("hang", [barrier, lambda tick: tick()], ids=["in a collective", "in the script"])
+def test_a_hang_after_a_caught_error_has_no_error(rank, hang):
+    rank.catch(lambda: hang(rank.tick))
+    assert rank.error == "first"
+    hang(rank.tick)
+    assert rank.error is None
+
+
+def test_an_error_stays_while_others_follow_from_it(rank):
+    first = rank.catch(lambda: rank.watch.failed(OSError("in the handler"), has_ended=False))
+    later = OSError("from the handler")
+    later.__context__ = first
+    rank.watch.failed(later, has_ended=True)
+    rank.tick()
+    assert rank.error == "first"
+
+
+POOL = """
+import os, queue, threading, time
+from concurrent.futures import ThreadPoolExecutor
+from ftruntime.heartbeat import VARIABLE, Slot
+from ftruntime.train.membership import _exit_watch
+from tests.launch.test_exit_watch import describe
+
+_exit_watch.TICK_S, _exit_watch.SCAN_SHARE = 0.02, 1e9
+slot, watch = Slot.create(0), _exit_watch.exit_watch
+os.environ[VARIABLE] = slot.address
+batches, has_saved, has_uploaded = queue.Queue(1), threading.Event(), threading.Event()
+
+def prefetch():
+    while not has_uploaded.wait(0.01):
+        with open(os.devnull, "wb") as file:
+            file.write(bytes(200_000))
+    while True:
+        batches.put(0)
+
+def show():
+    def after(ticks):
+        until = watch._ticks + ticks
+        while watch._ticks < until:
+            time.sleep(0.01)
+        return slot.read_cleanup()[1:]
+
+    for ends in (has_saved.set, has_uploaded.set, lambda: os._exit(0)):
+        (before, _), (advances, cleanup) = after(30), after(30)
+        print(cleanup.waits, advances > before, flush=True)
+        ends()
+
+ThreadPoolExecutor(1, "ft-write").submit(has_saved.wait)
+ThreadPoolExecutor(1).submit(prefetch)
+threading.Thread(target=show, name="ft-show", daemon=True).start()
+watch.open(describe)
+watch.failed(OSError(), has_ended=True)
+"""
+
+
+@pytest.mark.slow
+def test_a_pool_is_waited_for_like_any_thread_once_the_pools_of_the_runtime_have_ended():
+    root = Path(__file__).parents[2]
+    result = subprocess.run(
+        [sys.executable, "-c", POOL], cwd=root, capture_output=True, text=True, timeout=120
+    )
+    assert result.stdout.splitlines() == ["False False", "True True", "True False"], result.stderr
+
+
+@pytest.mark.parametrize(
+    ("stored", "kept"),
+    [(None, "OSError"), (HANG, "OSError"), (COMPUTES_DIFFERENTLY,) * 2, (DAMAGED_CHECKPOINT, None)],
+)
+def test_a_blocked_exit_keeps_what_the_rank_has_recorded(stored, kept):
+    hosts = SimpleNamespace(node_of=lambda *rank: "a", is_reclaimed=lambda _: False, given_up=lambda _: [])
+    record = stored and FailureRecord(3, stored, "why")
+    inquest = Inquest(hosts, None, lambda *rank: "", lambda *rank: record, lambda *rank: None)
+    inquest.cannot_exit(0, describe(OSError()))
+    end = inquest.life_end(0, {0: 1}, {}, False)
+    assert (end.record and end.record.kind, end.node) == (kept, "a" if kept else "")
