@@ -677,8 +677,9 @@ class LaunchedJob:
         """Judge this launch. Exit status 1 does not tell a job that has failed from one that was stopped."""
         step = head.end.step if head else self._launcher.step
         asked = self._asked_to_stop
-        if head and head.finished and head.steering.goal is not None and not self._script_has_stopped(head):
-            asked = "fthsdp tell or job.stop() has stopped the job"
+        if head and head.finished and head.steering.goal is not None:
+            if self._succeeded() or not self._script_has_stopped(head):
+                asked = "fthsdp tell or job.stop() has stopped the job"
         elif self._succeeded():
             return Ending("ended", "", step)
         # A replica that trained the last step and is given up has failed after the loop, as in an export.
@@ -689,7 +690,7 @@ class LaunchedJob:
         return Ending("failed", "\n".join(filter(None, reasons)), step)
 
     def _script_has_stopped(self, head: Head) -> bool:
-        """Whether ``job.stop()`` is known to have set the last step, which then counts as ``until`` does."""
+        """Whether ``job.stop()`` is known to have set the last step. It excuses no failure."""
         note = folder_of(self._checkpoints, head.chain[0].lineage) / STOPPED
         with contextlib.suppress(OSError, ConfigError):
             return within(JOIN_S, partial(read_note, note, int)) == head.until

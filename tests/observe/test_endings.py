@@ -42,7 +42,7 @@ ENDS = {
     "the last step": End(ONE, "", "", 0, "ended"),
     "the script leaves its loop": End(ONE, "breaks", "", 0, "ended"),
     "tell stop": End(ONE, "endless", "tell", 0, "stopped", "fthsdp tell"),
-    "job.stop()": End(ONE, "endless stops", "", 0, "ended"),
+    "job.stop()": End(ONE, "endless stops", "", 0, "stopped", "job.stop()"),
     "job.stop() without a replica": End(TWO, "endless stops one_raises", "", 1, "dead", "the step fails"),
     "SIGTERM": End(ONE, "endless", "SIGTERM", 1, "stopped", "SIGTERM"),
     "Ctrl-C": End(ONE, "endless", "SIGINT", 1, "stopped", "SIGINT"),
