@@ -28,7 +28,7 @@ from .run_faults import (
     SUMMING_POINT,
     draw_fault,
 )
-from .vocabulary import DonorSlow, LinkFlap, Partition, kind_of
+from .vocabulary import DiskSlow, DonorSlow, LinkFlap, Partition, kind_of
 
 FIRST_POINT: Final = "compute.launch"
 BEFORE_SUMS: Final = (FIRST_POINT, "compute.bucket")  # after its all-reduce, a step commits without the rank
@@ -41,6 +41,10 @@ LISTED_STEPS: Final = 3  # after which a checkpoint that is written in the backg
 OUTAGE_CHUNKS: Final = 2.5  # a peer is given up after twice ``timeouts.chunk``
 SLOW_CHUNKS: Final = 12  # a source must stay slow until a replica has restarted
 Faults: TypeAlias = tuple[Any, ...]
+
+
+class Bounded(Course, frozen=True):
+    """A course whose ``steps`` bound only the faults. The script goes on after them."""
 
 
 class _NoKind(Exception):
@@ -78,6 +82,7 @@ class _Aim:
         return self._r.choice(allowed)
 
     def _step(self, left: int = RETURN_STEPS) -> int:
+        left = 1 if isinstance(self._course, Bounded) else left
         return step_between(self._r, 1, max(1, self._course.steps - left))
 
     def _fault(self, kinds: Sequence[str], step: int, points: Sequence[str], replica: int) -> Any:
@@ -128,7 +133,12 @@ class _Aim:
         # Which replica saves depends on timing, so the fault must hit any.
         saves = self._course.saves[:-1] or self._course.saves
         step = saves[step_between(self._r, 0, len(saves) - 1)]
-        return (self._fault(KILLS_THE_JOB, step, WRITING_POINTS, self._victim),)
+        # The script may not save after all, and a dry run in which no fault strikes fails.
+        if "disk_slow" in self._kinds:
+            sure: Any = DiskSlow(step=0, point=FIRST_POINT, seconds=0.01, duration=1.0)
+        else:
+            sure = self._fault(KILLS_THE_JOB, 0, [FIRST_POINT], self._victim)
+        return sure, self._fault(KILLS_THE_JOB, step, WRITING_POINTS, self._victim)
 
     def restart_from_checkpoint(self) -> Faults:
         listed, last = self._course.saves[0] + LISTED_STEPS, self._course.steps - 1

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from ._aims import BEFORE_SUMS, RETURN_STEPS, Faults, aim_at, aimed_at, step_between
+from ._aims import BEFORE_SUMS, RETURN_STEPS, Bounded, Faults, aim_at, aimed_at, step_between
 from ._situations import Course, Situation
 from .live.effects import NETWORK_KINDS, STORE_KINDS
 from .run_faults import KILLS_THE_JOB, SAVE_POINTS, draw_fault, draw_faults, families_for
@@ -62,9 +62,9 @@ def leaving_room(faults: Faults, course: Course) -> Faults:
     return tuple(map(moved, faults))
 
 
-def assumed_course(shape: JobShape, steps: int) -> Course:
+def assumed_course(shape: JobShape, steps: int, is_bound: bool = False) -> Course:
     """Return the course of a script that saves every second step, as the manual advises."""
-    return Course(shape, steps, (*range(2, steps, 2), steps))
+    return (Bounded if is_bound else Course)(shape, steps, (*range(2, steps, 2), steps))
 
 
 def draw_schedule(seed: int, course: Course, kinds: Collection[str], max_faults: int) -> Faults:

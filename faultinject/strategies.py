@@ -69,7 +69,7 @@ def run_schedules(
         raise ScheduleError(f"max_faults: {max_faults} leaves no fault to draw; write 1 or more")
     if max_step is not None and max_step < 0:
         raise ScheduleError(f"max_step: {max_step} is before the first step; write 0 or more")
-    assumed = assumed_course(shape, ASSUMED_STEPS if max_step is None else max_step + 1)
+    assumed = assumed_course(shape, ASSUMED_STEPS if max_step is None else max_step + 1, max_step is not None)
     courses = [assumed, assumed_course(shape, LONG_STEPS)] if max_step is None else [assumed]
     search = _Search(partial(Coverage, courses, names, max_faults))
 

@@ -120,8 +120,8 @@ class Machine:
     communicators: the NCCL process groups that have been used
     has_context: whether the CUDA context and NCCL take their part of the memory
     memory_errors: after so many out-of-memory errors, the memory has no limit
-    growth:      for each GPU, the memory that each line has made it reserve, by the line and the
-                 ``default_cause`` at that time
+    growth:      for each GPU, the memory that each line has made it reserve or has loaded, by the line and
+                 the ``default_cause`` at that time
     default_cause: why an allocation may be on GPU 0 at every rank: "unselected" until the program selects a
                  GPU, "load" in a ``torch.load`` without ``map_location``, and otherwise ""
     usual_peak_bytes: the highest ``step_peak_bytes`` that ``end_part`` has kept
@@ -276,7 +276,10 @@ class Machine:
                 self.on_out_of_memory()
                 where = f"Rank {os.getenv('RANK', '0')}, GPU {device}, at {program_place()}"
                 raise MemoryError(f"CUDA out of memory. {error} {where}") from None
-            if grown_bytes := allocator.peak_reserved_bytes - reserved_bytes:
+            grown_bytes = allocator.peak_reserved_bytes - reserved_bytes
+            if self.default_cause == "load":  # what fits into this rank's cache, other ranks must reserve
+                grown_bytes = max(grown_bytes, size)
+            if grown_bytes:
                 self.growth[device][program_place(), self.default_cause] += grown_bytes
             self._blocks[block.address] = block
             return block.address

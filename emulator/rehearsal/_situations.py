@@ -15,7 +15,7 @@ from faultinject.live.injector import acted_file, struck_file
 from faultinject.run_faults import KILLS_A_RANK, KILLS_THE_JOB
 
 from ._story import Injected
-from .pacing import script_steps
+from .faults import script_steps
 from .settings import Rehearsal
 
 ACT_AT_ONSET = (*KILLS_A_RANK, *KILLS_THE_JOB, "notice", "pause", "store_restart")

@@ -6,6 +6,7 @@ import random
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -16,12 +17,15 @@ from faultinject.live.injector import struck_file as struck_file
 from faultinject.run_faults import (
     COMMIT_POINTS,
     DISK_KINDS,
+    DONOR_POINTS,
     DRAWN_KINDS,
     ENDS_A_REPLICA,
     FETCH_POINTS,
     KILLS_A_RANK,
     OCCASIONAL_POINTS,
     RESTART_POINTS,
+    RESTORE_POINTS,
+    SAVE_POINTS,
     SCHEDULER_KINDS,
     START_POINTS,
     WHOLE_JOB_KINDS,
@@ -41,6 +45,7 @@ STEPS_APART = 3
 RECOVERED_STEP = 5  # a replica that is lost in step 1 replays steps 2 to 4
 # After these the others may commit the step, so that the loss of a replica shows only in the next.
 SPARING_POINTS = (*COMMIT_POINTS, "round.measured", "apply.begin")
+SCRIPT_STEPS = "lives/script-steps"
 SCHEDULE = "schedule.json"  # in the job's folder
 DRAWN = "drawn-faults"  # beside it, for other hosts: how many of the faults are random
 
@@ -53,6 +58,14 @@ def read_faults(file: Path | None, shape: JobShape) -> tuple[AnyFault, ...]:
 
 def has_struck(folder: Path, index: int) -> bool:
     return struck_file(folder, index, "anywhere").exists()
+
+
+def script_steps(folder: Path) -> int:
+    """Return the last step that the script has asked for, which the job may have passed, or 0."""
+    try:
+        return int((folder / SCRIPT_STEPS).read_text())
+    except (OSError, ValueError):  # a kill may have emptied the file
+        return 0
 
 
 def missed_occasions(folder: Path, faults: Sequence[AnyFault]) -> list[int]:
@@ -108,26 +121,59 @@ def draw_faults(
     count: int, seed: int, shape: JobShape, gpus: Sequence[int] = (), kinds: Sequence[str] = DRAWN_KINDS
 ) -> tuple[AnyFault, ...]:
     """Return ``count`` random faults for a job whose script runs at the positions ``gpus``, or else anywhere.
-    The first always takes one replica out, and the others leave it the time for a long recovery."""
+    The first always takes one replica out. A longer script gets them as ``spread_out`` returns them."""
     draw = random.Random(seed)
     families = families_for(shape, kinds)
     firsts = [family for family in families if family[0] in ENDS_A_REPLICA]
     drawn = [draw.choice(draw.choice(families if index else firsts)) for index in range(count)]
-    faults: list[AnyFault] = []
-    recovered = RECOVERED_STEP if shape.replicas > 1 else 0
+    faults: list[Any] = []
     for index, kind in enumerate(drawn):
-        # The last replay goes on while the next step begins.
-        step = max(1 + STEPS_APART * index, recovered + (kind in ENDS_THE_JOB)) if index else 1
-        fault = draw_fault(draw, kind, step, shape, gpus, faults[-1] if faults else None)
-        if not index and fault.point in SPARING_POINTS:
-            fault = replace(fault, step=0)
-        elif index and (fault.step or 0) < recovered and fault.point not in START_POINTS:
-            if _leaves_a_source(fault, shape):
-                recovered += LAG_STEPS + 1  # the recovery may begin anew
-            else:
-                fault = draw_fault(draw, kind, step, shape, gpus)
+        # After a fault of step 0, the next may hit any start, and the job's first recovery.
+        after = replace(faults[-1], step=0) if faults else None
+        fault: Any = draw_fault(draw, kind, 1 + STEPS_APART * index, shape, gpus, after)
+        if index > 1 and fault.point in RESTART_POINTS and kind_of(faults[-1]) in ENDS_A_REPLICA:
+            fault = replace(fault, step=faults[-1].step)  # which adds no step, since the others wait
+            if kind in ENDS_A_REPLICA:
+                fault = replace(fault, rank=(faults[-1].rank[0], fault.rank[1]))
         faults.append(fault)
     return tuple(faults)
+
+
+def spread_out(drawn: Sequence[Any], shape: JobShape, until: int) -> tuple[AnyFault, ...] | None:
+    """Move the faults of ``draw_faults``, so that the first has a long recovery, and those in recoveries wait
+    for the fault before them. Return None if the job might then need more than the script's ``until`` steps:
+    a script may fail beyond its end."""
+    faults: list[Any] = []
+    recovered = needed = RECOVERED_STEP if shape.replicas > 1 else 0
+    for fault in drawn:
+        # The last replay goes on while the next step begins.
+        step = max(1 + STEPS_APART * len(faults), recovered + (kind_of(fault) in ENDS_THE_JOB))
+        if not faults:
+            fault = replace(fault, step=0) if fault.point in SPARING_POINTS else fault
+            needed = fault.step + _steps_to_return(fault) + LAG_STEPS * bool(recovered)
+        elif fault.point in (*FETCH_POINTS, *DONOR_POINTS, *RESTORE_POINTS):
+            fault = replace(fault, step=faults[-1].step)
+            if fault.step >= recovered:
+                needed += STEPS_APART
+            elif _leaves_a_source(fault, shape):  # the recovery may begin anew
+                recovered, needed = recovered + LAG_STEPS + 1, needed + LAG_STEPS + 1
+            else:
+                fault = replace(fault, step=step, point=STEP_POINTS[0])
+                needed = max(needed + 1, step + _steps_to_return(fault))
+        elif fault.point not in START_POINTS:
+            # A fault that is moved past one save waits for the next.
+            waited = step if fault.point in SAVE_POINTS and step > fault.step else 0
+            fault = replace(fault, step=step)
+            needed = max(needed + 1, step + waited + _steps_to_return(fault))
+        faults.append(fault)
+    return tuple(faults) if needed <= until else None
+
+
+def _steps_to_return(fault: AnyFault) -> int:
+    """Return the most steps, from that of ``fault`` on, until a replica that it takes out has trained."""
+    points = STEP_POINTS if kind_of(fault) in KILLS_A_RANK else STEP_POINTS[:1]
+    is_at_once = kind_of(fault) in ENDS_A_REPLICA and fault.point in set(points) - set(SPARING_POINTS)
+    return STEPS_APART + (not is_at_once)
 
 
 def _leaves_a_source(fault: AnyFault, shape: JobShape) -> bool:

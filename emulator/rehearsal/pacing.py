@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import psutil
@@ -29,14 +28,13 @@ from ftruntime.protocol.session import Session
 from ftruntime.stores.query import Connect
 
 from ..timing.recording import MIN_STEPS_IF_DROPPED
-from .faults import has_struck
+from .faults import SCRIPT_STEPS, has_struck, script_steps
 from .progress import Progress, patience_s, report_stall, write_commit, write_progress
 from .report import EXTENDED, Substitute, report
 from .settings import Rehearsal
 
 POLL_S: Final = 0.05
 EXTRA_STEPS: Final = 20  # at most, for each fault
-SCRIPT_STEPS: Final = "lives/script-steps"
 PACED: Final = Substitute("the pace of steps", "survivors waited while a replica restarted")
 
 
@@ -57,7 +55,7 @@ class Pacing:
         self._fault_is_due = self._awaits_fault()
         self._noted_round = 0
         self._whole_steps = 0  # the newest commits in a row that all replicas have trained
-        if until and rehearsal.faults:
+        if until and rehearsal.faults and script_steps(rehearsal.folder) != until:
             (rehearsal.folder / SCRIPT_STEPS).write_text(str(until))
 
     def note_commits(self) -> None:
@@ -144,12 +142,11 @@ class Pacing:
         return ""
 
     def _awaits_fault(self) -> bool:
-        """Return whether a random fault in a step, or another in one of the script's, has yet to strike."""
+        """Return whether a fault in one of the script's steps has yet to strike."""
         rehearsal = self._rehearsal
-        given = len(rehearsal.faults) - rehearsal.drawn
         return any(
-            ((fault.step or 0) < self._until or index >= given) and not has_struck(rehearsal.folder, index)
-            for index, fault in enumerate(rehearsal.faults)
+            (fault.step or 0) < self._until and not has_struck(rehearsal.folder, index)
+            for index, fault in enumerate(rehearsal.spread_faults(self._until) or rehearsal.faults)
             if PHASE_POINTS.get(fault.phase or "", fault.point)
             in (*STEP_POINTS, *COMMIT_POINTS, SUMMING_POINT)
         )
@@ -174,14 +171,6 @@ class Pacing:
         driver = self._driver
         at = Connect(str(driver.settings.store), driver.config.job, driver.settings.token)
         HeadChange(driver.loop, at, _one_more_step, lambda outcome: vote(), driver.config.timeouts.chunk)
-
-
-def script_steps(folder: Path) -> int:
-    """Return the last step that the script has asked for, which the job may have passed, or 0."""
-    try:
-        return int((folder / SCRIPT_STEPS).read_text())
-    except (OSError, ValueError):  # a kill may have emptied the file
-        return 0
 
 
 def _one_more_step(head: Head) -> Head:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from faultinject.live._slow_fetch import LAG_STEPS
 from faultinject.live.driver import StrikingDriver
 from ftruntime.driver.handlers import wait_reports
 from ftruntime.protocol import events as e
@@ -25,6 +26,8 @@ class RehearsedDriver(StrikingDriver):
     _light: LightProcesses | None = None
     _meter: LoadMeter | None = None
     _pacing: Pacing | None = None
+    _until = 0
+    _has_room = False  # for a long recovery from the random faults
 
     def join(self, injector: RehearsalInjector) -> None:
         """Attach the fault ``injector`` and its rehearsal's settings. Call this before ``start``."""
@@ -36,6 +39,7 @@ class RehearsedDriver(StrikingDriver):
 
     def start(self, until: int = 0) -> None:
         own_phase.enter(Phase.JOINING)
+        self._until, self._has_room = until, bool(self.rehearsal.spread_faults(until))
         if positions := self.rehearsal.light_ranks(self.address[1], self.config.fan_out):
             self._light = LightProcesses(self.rehearsal, self.settings, positions, self.injector.parent)
         if self.rehearsal.replicas and self.rank.leader is not None:
@@ -46,9 +50,11 @@ class RehearsedDriver(StrikingDriver):
         super().start(until)
 
     def has_slow_source(self, catcher: Catcher) -> bool:
-        """Random faults have one long recovery at least."""
-        lacks_one = self.rehearsal.drawn and not (self.rehearsal.folder / LONG_RECOVERY).exists()
-        return bool(lacks_one) or super().has_slow_source(catcher)
+        """Random faults have one long recovery at least. No recovery is made to outlast the script."""
+        if catcher.fetch and 0 < self._until <= catcher.fetch.step + LAG_STEPS + 1:
+            return False
+        lacks_one = self._has_room and not (self.rehearsal.folder / LONG_RECOVERY).exists()
+        return lacks_one or super().has_slow_source(catcher)
 
     def reached(self, name: str) -> None:
         if name == "compute.launch" and self.slow_fetch.has_lagged:

@@ -15,7 +15,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from ..gpu.models import EXPERT_SKEW
 from ..shortcuts.position_classes import Seating, classes, combined
-from .faults import GPU_KINDS, check_faults, draw_faults, is_shared, read_faults, victims
+from .faults import GPU_KINDS, check_faults, draw_faults, is_shared, read_faults, spread_out, victims
 
 MAX_PROCESSES = 256
 ALL_WITH_SCRIPT = 32  # by default, a job of more ranks has light ranks
@@ -82,6 +82,12 @@ class Rehearsal:
     def targets(self) -> set[int]:
         """The replicas that the faults may hit."""
         return {replica for fault in self.faults for replica in victims(fault, self.shape)}
+
+    def spread_faults(self, until: int) -> tuple[AnyFault, ...] | None:
+        """Return the faults with the random ones spread out, if a script of ``until`` steps has the room."""
+        given = len(self.faults) - self.drawn
+        spread = spread_out(self.faults[given:], self.shape, until) if self.drawn else None
+        return self.faults[:given] + spread if spread else None
 
     def seating(self, fan_out: int) -> Seating:
         """Return the ranks of a replica that must run the fault-tolerance protocol: on nodes all, else

@@ -18,13 +18,13 @@ import msgspec
 from conformance.journals.run_log import FAULTS
 from faultinject.live.effects import EFFECTS, nothing_yet
 from faultinject.live.injector import Injector, Written, struck_file
-from faultinject.run_faults import DISK_KINDS, SCHEDULER_KINDS, WHOLE_JOB_KINDS
+from faultinject.run_faults import DISK_KINDS, SCHEDULER_KINDS, START_POINTS, WHOLE_JOB_KINDS
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Address
 
 from ._fault_words import in_words
 from ._story import Injected
-from .faults import JOB_KINDS, RANK_KINDS, has_struck, victims
+from .faults import JOB_KINDS, RANK_KINDS, has_struck, script_steps, victims
 from .report import append_line
 from .settings import Rehearsal
 
@@ -51,6 +51,17 @@ class RehearsalInjector(Injector):
         self._own = [
             victims(each, rehearsal.shape).get(address[0]) == address[1] for each in rehearsal.faults
         ]
+        self._lacks_length = bool(rehearsal.drawn)
+
+    def reached(self, point: str, step: int, operation: int = 0) -> None:
+        """The leaders note the script's length before they join, so no step or recovery comes before that."""
+        if self._lacks_length and point not in START_POINTS:
+            until = script_steps(self.folder)
+            self._lacks_length = not (until or step)
+            for index, fault in enumerate(self.rehearsal.spread_faults(until) or ()):
+                if index in self.faults:
+                    self._move(index, fault.step, fault.point)
+        super().reached(point, step, operation)
 
     def begins_here(self, index: int) -> bool:
         return self._own[index]

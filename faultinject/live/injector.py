@@ -113,6 +113,11 @@ class Injector:
         for fault in [fault for index, fault in due if self.claim(index, point, step, self.part(index))]:
             self._effects[fault.kind](self, fault)
 
+    def _move(self, index: int, step: int | None, point: str | None) -> None:
+        self.faults[index].update(step=step, point=point)
+        if _waits_for_job(self.faults[index]):
+            self._unarmed.add(index)
+
     def _arm(self, step: int) -> None:
         """Tell later processes that the job has reached the step of a fault in a start or a recovery. They
         count from 0 until they have a state."""

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
 
-from emulator.rehearsal.faults import RECOVERED_STEP, draw_faults
+from emulator.rehearsal.faults import RECOVERED_STEP, draw_faults, spread_out
 from faultinject import JobShape, Schedule, ScheduleError, check, dumps, kind_of
 from faultinject._aims import aim_at, aimed_at
 from faultinject._situations import TABLE, Course, Injection, Recogniser, unmet_line
@@ -18,11 +18,14 @@ from faultinject._situations import Situation as S
 from faultinject.live.effects import NETWORK_KINDS, STORE_KINDS
 from faultinject.live.injector import Injector
 from faultinject.run_faults import (
+    COMMIT_POINTS,
     DONOR_POINTS,
+    ENDS_A_REPLICA,
     FETCH_POINTS,
     RESTART_POINTS,
     RESTORE_POINTS,
     STEP_POINTS,
+    SUMMING_POINT,
     WHOLE_JOB_KINDS,
 )
 from faultinject.strategies import run_schedules
@@ -269,14 +272,34 @@ def test_limits_that_leave_no_fault_are_refused(limits):
 
 
 def test_random_faults_of_starts_and_recoveries_spread_over_a_long_run():
-    faults = draw_faults(200, 0, SHAPE)
+    faults = spread_out(draw_faults(200, 0, SHAPE), SHAPE, 1000)
     for points in (RESTART_POINTS, FETCH_POINTS + DONOR_POINTS, RESTORE_POINTS):
         assert max(fault.step for fault in faults if fault.point in points) > 300
 
 
+@pytest.mark.parametrize(("count", "seed", "needed"), [(1, 2, 6), (2, 0, 8), (2, 4, 9)])
+def test_random_faults_are_spread_out_only_if_the_script_has_room(count, seed, needed):
+    shape = JobShape(replicas=2, ranks_per_replica=1)
+    drawn = draw_faults(count, seed, shape)
+    assert [fault.step for fault in drawn] == [1, 4][:count]
+    assert spread_out(drawn, shape, needed) and not spread_out(drawn, shape, needed - 1)
+
+
+@pytest.mark.parametrize("limits", [{}, {"max_step": 5}, {"max_faults": 1}, {"kinds": ["job_killed"]}])
+def test_the_first_drawn_fault_strikes_a_script_that_never_saves(limits):
+    for schedule in examples(run_schedules(SHAPE, **limits), 1):
+        assert schedule.faults[0].point in (*STEP_POINTS, *COMMIT_POINTS, SUMMING_POINT)
+
+
+def test_losses_spread_up_to_the_bound():
+    drawn = (each for seed in range(3) for each in examples(run_schedules(SHAPE, max_step=5), seed))
+    steps = Counter(f.step for each in drawn for f in each.faults if kind_of(f) in ENDS_A_REPLICA)
+    assert set(steps) >= {1, 2, 3, 4, 5} and max(steps.values()) < 0.4 * steps.total()
+
+
 def test_no_random_fault_ends_the_job_in_its_first_recovery():
     for seed in range(200):
-        for fault in draw_faults(3, seed, SHAPE)[1:]:
+        for fault in spread_out(draw_faults(3, seed, SHAPE), SHAPE, 100)[1:]:
             is_in_first_start = not fault.step and fault.point.startswith(("start.", "store."))
             is_later = fault.step >= RECOVERED_STEP + (fault.point in STEP_POINTS)
             assert kind_of(fault) not in WHOLE_JOB_KINDS or is_later or is_in_first_start

@@ -308,6 +308,12 @@ def case_a_load_without_map_location_is_named():
     assert "share" not in honest["answer"] and "rank 1" not in Path("output").read_text()
 
 
+def case_a_load_into_cached_memory_is_named():
+    sharing("--fold", after=f"torch.save(torch.ones(8, device='cuda:0'), '{root}/cached.pt')")
+    load = f"torch.ones(8, device=local); torch.load('{root}/cached.pt')"
+    assert re.search("GPU 0 .*sharing.py:6 .*map_location", sharing("--fold", after=load)["answer"])
+
+
 def case_ranks_that_keep_to_their_own_gpus_share_none():
     for options in ("", "--fold"):
         summary = sharing(options, before="kept = gib(15, device=local)")

@@ -1,15 +1,31 @@
 """A dry run meets the hard situations that its faults aim at, and its report names the others."""
 
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from faultinject import JobShape, Schedule
+from faultinject._aims import aim_at
+from faultinject._drawn import assumed_course
 from faultinject._situations import Situation
 from faultinject.vocabulary import Crash, JobKilled
 
 EXAMPLE = Path(__file__).parents[2] / "examples/at_scale.py"
 SHAPE = JobShape(replicas=3, ranks_per_replica=8)
+# It fails beyond its last step, and never saves.
+SHORT = """import sys, torch
+from fthsdp import Trainer
+torch.manual_seed(0)
+model, steps = torch.nn.Linear(8, 2, bias=False).cuda(), int(sys.argv[1])
+optimizer = torch.optim.AdamW(model.parameters())
+scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=steps)
+data = torch.utils.data.DataLoader(torch.randn(4096, 8), batch_size=2)
+for step in Trainer(model, optimizer, scheduler=scheduler, data=data, save_last=False).steps(until=steps):
+    for x in step:
+        step.backward(model(x.cuda()).square().mean())
+"""
+PAIR = JobShape(replicas=2, ranks_per_replica=1)
 
 pytestmark = pytest.mark.slow
 
@@ -20,6 +36,20 @@ def test_random_faults_have_one_long_recovery(dry_run):
     report = max(dry_run._folder.glob("*/job/report.txt"), key=lambda file: file.stat().st_mtime)
     (line,) = [line for line in report.read_text().splitlines() if line.startswith("Situations")]
     assert Situation.TWO_LOST.words in line and Situation.LONG_RECOVERY.words not in line
+
+
+@pytest.mark.parametrize(("steps", "count", "seed"), [(8, 2, 4), (5, 1, 2)])
+def test_random_faults_stay_within_a_short_script(dry_run, tmp_path, steps, count, seed):
+    (script := tmp_path / "short.py").write_text(SHORT)
+    summary = dry_run([script, steps], Schedule(job=PAIR), mock_gpu="h100:1", random_faults=count, seed=seed)
+    assert summary["check"]["situations"][Situation.LONG_RECOVERY] == 0
+
+
+def test_a_drawn_kill_in_a_save_spares_a_script_that_never_saves(dry_run, tmp_path):
+    (script := tmp_path / "short.py").write_text(SHORT)
+    faults = aim_at(Situation.SAVE_CUT_OFF, assumed_course(PAIR, 6), Random(0))
+    summary = dry_run([script, 6], Schedule(job=PAIR, faults=faults), mock_gpu="h100:1")
+    assert not summary["check"]["course"]["saves"]
 
 
 def test_faults_in_a_restart_and_a_restore_wait_for_their_steps(dry_run):
