@@ -67,7 +67,7 @@ def newest_checkpoint(folder: Path, only_file: bool) -> Checkpoint | None:
                     names = {kind_of_file(file.path.name) for one in recorded for file in one.files}
                     resumed = Resumed(save.updates, save.has_optimizer, sorted(names))
                     since = recorded[0].at - CLOCK_LAG_S
-                    return Checkpoint(named.path, _updates(named, earlier), resumed, since)
+                    return Checkpoint(named.path, _updates([named, *files], earlier), resumed, since)
         if are_all:
             return None
         most_bytes *= 8
@@ -132,9 +132,9 @@ def _may_be_named(file: File) -> bool:
     return file.save.has_optimizer or (file.size >= file.begun.least_bytes and "best" not in file.path.name)
 
 
-def _preference(file: File) -> tuple[bool, bool, bool, int, Path]:
+def _preference(file: File) -> tuple[bool, bool, bool, int, bool, Path]:
     has_weights = file.whole is not None and file.whole.is_enough
-    return not file.is_enough, not has_weights, _is_best(file), -file.size, file.path
+    return not file.is_enough, not has_weights, _is_best(file), -file.size, not _numbers(file), file.path
 
 
 def _is_complete(save: Save, named: File, earlier: list[Save], is_alone: bool) -> bool:
@@ -174,19 +174,21 @@ def _needs(named: File, other: File, is_alone: bool, recorded: list[Save]) -> bo
     ]
 
 
-def _updates(named: File, earlier: list[Save]) -> int:
-    """Return the number in the name of ``named`` that changes from save to save. The optimizer's count
-    decides only in doubt, since SGD's begins anew in each life."""
-    updates, own = named.save.updates, _numbers(named)
-    others = (save for save in earlier if all(file.path != named.path for file in save.files))
-    files = (file for save in others for file in save.files if file.kind == named.kind)
-    pairs = (zip(own, _numbers(file), strict=False) for file in files)
-    changed = min(({new for new, old in pair if new != old} for pair in pairs), key=len, default=set[int]())
-    if not changed or changed & {updates, updates - 1}:
-        return updates
-    if (after_word := step_in_name(named.path, updates=0)) in changed:
-        return after_word
-    return changed.pop() if len(changed) == 1 else updates
+def _updates(files: list[File], earlier: list[Save]) -> int:
+    """Return the number that changes from save to save, in the first of ``files`` whose name has one. The
+    optimizer's count decides only in doubt, since SGD's begins anew in each life."""
+    updates = files[0].save.updates
+    for file in {file.kind: file for file in files}.values():
+        others = (save for save in earlier if all(one.path != file.path for one in save.files))
+        alike = (one for save in others for one in save.files if one.kind == file.kind)
+        pairs = (zip(_numbers(file), _numbers(one), strict=False) for one in alike)
+        changes = ({new for new, old in pair if new != old} for pair in pairs)
+        if changed := min(changes, key=len, default=set[int]()):
+            if changed & {updates, updates - 1}:
+                return updates
+            after_word = step_in_name(file.path, updates=0)
+            return after_word if after_word in changed else changed.pop() if len(changed) == 1 else updates
+    return updates
 
 
 def _numbers(file: File) -> list[int]:

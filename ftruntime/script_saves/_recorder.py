@@ -42,7 +42,7 @@ class Record(NamedTuple):
 
     event  meaning
     -----  ---------------------------------------------------------------------------------------------
-    begin  the script begins ``path``, the process's file ``number``
+    begin  the script begins ``path``, the process's file ``number``; ``size`` is that of a file there
     whole  that file is closed, with ``size`` bytes, or -1 if another rank has moved it already
     move   it renames ``source`` to ``path``, or deletes it if ``path`` is empty
     done   it has trained on after the save
@@ -288,7 +288,7 @@ class SaveRecorder:
         is_enough = is_binary and self._buffered == save
         file = _File(save, next(self._numbers), is_binary, is_enough=is_enough)
         facts = {"is_binary": is_binary, "has_optimizer": is_taken, "least_bytes": self._least_bytes()}
-        self._write("begin", save, number=file.number, path=str(path), **facts)
+        self._write("begin", save, number=file.number, path=str(path), size=_size(path), **facts)
         return file
 
     def _renamed(self, source: Path | None, path: Path) -> None:
@@ -319,7 +319,7 @@ class SaveRecorder:
                 self._whole(path, self._open.pop(path))
 
     def _whole(self, path: Path, file: _File) -> None:
-        self._write("whole", size=path.stat().st_size if path.exists() else -1, **file._asdict())
+        self._write("whole", size=_size(path), **file._asdict())
 
     def _drop(self, save: _Save) -> None:
         del self._writers[save]
@@ -355,6 +355,10 @@ class SaveRecorder:
             if not self._has_warned:
                 self._has_warned = True
                 print(f"--resume may miss this rank's checkpoints: {error}", file=sys.stderr)
+
+
+def _size(path: Path) -> int:
+    return path.stat().st_size if path.exists() else -1
 
 
 def _may_be_draft(source: Path) -> bool:

@@ -119,13 +119,12 @@ def read_saves(folder: Path, most_bytes: float = math.inf) -> tuple[list[Save], 
     are not, the first ones may lack files. Raises OSError."""
     entries, are_all = _entries(folder, most_bytes)
     saves = _joined(entries)
-    last_use = {path: one for one in entries for path in (one.record.path, one.record.source)}
     last_entry = {one.writer: one for one in entries}
     numbered: dict[tuple[str, int], File] = {}
     present: dict[Path, File] = {}
     exits = Counter[int]()
     exited: set[int] = set()
-    for entry in entries:
+    for index, entry in enumerate(entries):
         life, _, rank, writer, record = entry
         save = saves.get((life, rank, record.step))
         if record.event == "begin" and save:
@@ -136,8 +135,8 @@ def read_saves(folder: Path, most_bytes: float = math.inf) -> tuple[list[Save], 
         elif record.event == "whole" and (file := numbered.get((writer, record.number))):
             file.whole = record
         elif record.event == "move":
-            is_last = entry is last_entry[writer] is last_use[record.source]
-            if not (is_last and os.path.exists(record.source)):  # the record comes before the rename
+            # The record comes before the rename, and a kill may come between them.
+            if not (entry is last_entry[writer] and _has_stayed(record.source, entries[index + 1 :])):
                 _move(present, Path(record.source), Path(record.path) if record.path else None)
         elif record.event == "done" and save:
             save.writers.discard(writer)
@@ -153,6 +152,13 @@ def read_saves(folder: Path, most_bytes: float = math.inf) -> tuple[list[Save], 
     for save in ordered:
         save.is_followed, save.has_exited = save is not last[save.life], save.life in exited
     return ordered, are_all
+
+
+def _has_stayed(source: str, later: list[_Entry]) -> bool:
+    """Return whether ``source`` was still there when the script next used that name, or else is now."""
+    uses = (one.record for one in later if source in (one.record.path, one.record.source))
+    use = next(uses, None)
+    return os.path.exists(source) if use is None else use.event == "begin" and use.size >= 0
 
 
 def _joined(entries: list[_Entry]) -> dict[tuple[int, int, int], Save]:
