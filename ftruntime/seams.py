@@ -162,6 +162,8 @@ class Summing(NamedTuple):
     patience_s:   seconds by which a member may be late in this round, on top of the usual timeouts
     news:         an optional ``threading.Event`` that is set whenever ``events`` grows or the round is given
                   up. One thread may wait for it and clear it, instead of polling
+    early:        returns how many leading buckets the backward pass has given, or 0 until it has ended. The
+                  others follow the rest of the loop's body, which may take long
     """
 
     round: Round
@@ -174,6 +176,7 @@ class Summing(NamedTuple):
     begins: Any = None
     patience_s: float = 0.0
     news: threading.Event | None = None
+    early: Callable[[], int] = lambda: 0
 
     @property
     def ready(self) -> int:

@@ -63,9 +63,9 @@ def count_traffic() -> list[int]:
     sizes: list[int] = []
     start = Collective._sum
 
-    def counted(collective: Collective, tensor: Any, given_up: Any) -> Any:
+    def counted(collective: Collective, tensor: Any, *rest: Any) -> Any:
         sizes.append(tensor.nbytes)
-        return start(collective, tensor, given_up)
+        return start(collective, tensor, *rest)
 
     setattr(Collective, "_sum", counted)  # noqa: B010
     return sizes

@@ -213,6 +213,7 @@ class Work:
         self.note_wait: Callable[[], object] = lambda: None
         self._why_late = ""  # why its buckets have not left during the backward pass, if the loop knows
         self._ready_after: dict[int, Any] = {}  # the events that ``ready`` has got, by bucket
+        self._early: frozenset[int] = frozenset()  # the buckets that were ready when the last pass ended
         self._report = ready
 
     @property

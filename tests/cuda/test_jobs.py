@@ -132,6 +132,17 @@ def test_replicas_that_wait_for_their_device_go_on_without_one_that_hangs(
     assert "freed communicator" not in output
 
 
+@pytest.mark.real_time
+def test_replicas_with_different_numbers_of_early_buckets_may_run_a_long_body(stand_in, tmp_path):
+    with Processes(tmp_path, **stand_in, FTHSDP_SUMS="nccl") as job:
+        job.patience_s = PATIENCE_S
+        job.fthsdp("launch", "--replicas", 3, "--max-restarts", 0, "--", HERE / "uneven_job.py")
+        assert job.statuses() == [0], job.diagnosis()
+    started = dict(re.findall(r"replica (\d) has started (\d+)", job.output))
+    assert 0 < int(started["1"]) < int(started["0"]) == int(started["2"]), job.output
+    assert "fails:" not in job.output
+
+
 @pytest.mark.parametrize(
     ("setting", "tensors"),
     [("expandable_segments:True", "several allocations"), ("backend:cudaMallocAsync", "without a context")],

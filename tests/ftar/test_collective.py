@@ -77,9 +77,7 @@ def test_bfloat16_halves_the_bytes_of_large_buckets_within_the_error_of_the_manu
     sent, chance, lengths = [], torch.Generator().manual_seed(0), (20_001, 16)
     for one in ring.all.values():
         one.sends_bfloat16 = True
-        one._sum = lambda tensor, given_up, start=one._sum: (
-            sent.append(tensor.nbytes) or start(tensor, given_up)
-        )
+        one._sum = lambda tensor, *rest, start=one._sum: sent.append(tensor.nbytes) or start(tensor, *rest)
     grads = {me: [torch.randn(length, generator=chance) for length in lengths] for me in ring.ids}
     for own in grads.values():
         own[0][0] = -0.0  # marks an unused parameter

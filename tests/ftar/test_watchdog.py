@@ -2,6 +2,7 @@
 
 import threading
 import time
+from concurrent.futures import wait as wait_for
 from contextlib import closing, contextmanager
 from types import SimpleNamespace
 
@@ -21,12 +22,14 @@ PATIENCE_S = 60.0
 class Spinning:
     """A collective ends when all members have started it, or when its own member aborts.
 
-    After it has started the collective number ``blocks_at``, the call blocks until then or until ``freed``.
+    After it has started the collective number ``blocks_at``, the thread that sums blocks until its member
+    aborts or until ``freed``. If that is ``in_launch``, the call blocks instead, and outlasts an abort.
     """
 
     aborts = True
 
-    def __init__(self, blocks_at=0):
+    def __init__(self, blocks_at=0, in_launch=False):
+        self.in_launch, self.launching, self.asked_in_launch = in_launch, set(), False
         self.blocks_at, self.freed, self.has_error = blocks_at, threading.Event(), False
         self.started, self.aborted_by = [0] * 3, {}
         self.over = threading.Event()  # gives the round up
@@ -39,12 +42,15 @@ class Spinning:
         def allreduce(tensors):
             wait()
             number = self.started[rank] = self.started[rank] + 1
-            while number == self.blocks_at and rank not in self.aborted_by and not self.freed.wait(0.01):
-                pass
-            return SimpleNamespace(
-                is_completed=lambda: min(self.started) >= number or rank in self.aborted_by or self.has_error,
-                wait=wait,
-            )
+            if self.in_launch and number == self.blocks_at:
+                self.launching.add(rank)
+                self.freed.wait(PATIENCE_S)
+                self.launching.remove(rank)
+            return SimpleNamespace(is_completed=lambda: is_completed(number), wait=wait)
+
+        def is_completed(number):
+            self.asked_in_launch |= rank in self.launching
+            return min(self.started) >= number or rank in self.aborted_by or self.has_error
 
         return SimpleNamespace(allreduce=allreduce, rank=rank)
 
@@ -54,21 +60,31 @@ class Spinning:
     @contextmanager
     def ring(self, limit_s=LIMIT_S):
         def join(me, dtype):
-            return Collective(me, self, host="127.0.0.1", patience=limit_s)
+            def buckets(wanted):
+                for bucket in Collective._buckets(member, wanted):
+                    yield bucket
+                    if bucket + 1 == self.blocks_at and not self.in_launch:
+                        until(lambda: me.replica in self.aborted_by or self.freed.is_set())
+
+            member = Collective(me, self, host="127.0.0.1", patience=limit_s)
+            member._buckets = buckets
+            return member
 
         with closing(Ring(join, 3, "float32")) as ring:
             try:
                 yield ring
             finally:
                 self.over.set()
+                self.freed.set()
 
-    def begin(self, ring, gradients):
-        """Start a round in which each member has so many ``gradients``. Return its futures and events."""
+    def begin(self, ring, gradients, early=(0, 0, 0)):
+        """Start a round in which each member has so many ``gradients``, and a pass that has ended with so
+        many ``early`` ones. Return its futures and events."""
         events = [[None] * count for count in gradients]
         requests = ring.requests(ring.whole((0, 1, 2), (16,) * BUCKETS), given_up=self.over.is_set)
-        return ring.start(
-            {me: one._replace(events=events[me.replica]) for me, one in requests.items()}
-        ), events
+        for me, one in requests.items():
+            requests[me] = one._replace(events=events[me.replica], early=lambda at=me.replica: early[at])
+        return ring.start(requests), events
 
 
 def complete(events):
@@ -137,6 +153,56 @@ def test_a_long_step_in_which_nobody_waits_for_another_is_spared(gradients, bloc
         library.freed.set()
         complete(events)
         assert not failures(ring, started) and not library.aborted_by
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("ending", ["all go on", "a network error", "one hangs"])
+def test_a_member_with_fewer_early_buckets_is_spared_while_the_others_run_their_bodies(ending):
+    library = Spinning()
+    with library.ring() as ring:
+        started, events = library.begin(ring, [3, 1, 3], early=[3, 1, 3])
+        until(lambda: library.started == [3, 1, 3])
+        time.sleep(2 * LIMIT_S)
+        assert not library.aborted_by
+        if ending == "all go on":
+            complete(events)
+            assert not failures(ring, started)
+            return
+        behind = started.pop(ring.ids[1])
+        library.has_error = ending == "a network error"
+        if ending == "one hangs":
+            complete(events[::2])
+        assert [report.accused for report in failures(ring, started)] == [
+            () if library.has_error else (1,)
+        ] * 2
+        library.over.set()
+        behind.result()
+
+
+@pytest.mark.real_time
+def test_a_member_whose_device_hangs_in_a_pass_that_its_host_has_ended_is_accused():
+    library = Spinning()
+    with library.ring() as ring:
+        started, _ = library.begin(ring, [3, 1, 3], early=[3, 2, 3])
+        hung = started.pop(ring.ids[1])
+        assert [report.accused for report in failures(ring, started)] == [(1,), (1,)]
+        library.over.set()
+        hung.result()
+
+
+@pytest.mark.real_time
+def test_a_launch_beside_the_script_is_not_disturbed_and_its_round_ends_without_it():
+    library = Spinning(blocks_at=3, in_launch=True)  # an earlier bucket has had the same size
+    with library.ring() as ring:
+        started, _ = library.begin(ring, [3, 1, 3])
+        hung = started.pop(ring.ids[1])
+        until(lambda: library.launching == {0, 2})
+        assert not wait_for(started.values(), 5 * LIMIT_S).not_done
+        assert [report.accused for report in failures(ring, started)] == [(1,), (1,)]
+        assert library.launching == {0, 2} <= set(library.aborted_by)
+        assert not library.asked_in_launch
+        library.over.set()
+        hung.result()
 
 
 @pytest.mark.real_time

@@ -334,6 +334,11 @@ class Gradients:
         """Return the events of the buckets from ``place`` in the order, up to the first that is not ready."""
         return [self._events[bucket] for bucket in takewhile(self._events.__contains__, self.order[place:])]
 
+    def count_early(self) -> int:
+        """Return ``Summing.early`` for the present work. Any thread may call it."""
+        work = self.work
+        return 0 if work is None else len(list(takewhile(work._early.__contains__, self.order)))
+
     @property
     def finished_order(self) -> tuple[int, ...]:
         """The ready buckets in the order in which the training thread has finished them."""

@@ -94,7 +94,9 @@ class RoundSums:
         else:
             assert gradients.work is not None and gradients.blocks is not None, "what is summed was launched"
             grads = gradients.blocks.tensors()
-            wanted = wanted._replace(grads=grads, events=gradients.work.events, news=gradients.news)
+            wanted = wanted._replace(
+                grads=grads, events=gradients.work.events, news=gradients.news, early=gradients.count_early
+            )
             own = gradients.blocks.gradients()
             scales = gradients.work.scales
             blocks = gradients.blocks.sums

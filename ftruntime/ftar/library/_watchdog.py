@@ -44,12 +44,24 @@ class Works:
         self.started = 0
         self.finished = 0
         self.moved_s = time.monotonic()
+        self._launching = threading.Lock()
 
     def start(self, begin: Callable[[], Any]) -> None:
         """Add the collective whose work handle ``begin`` returns."""
         self.started += 1  # the call can block after it has launched the kernel
         self.moved_s = time.monotonic()
-        self._handles.append(begin())
+        with self._launching:
+            self._handles.append(begin())
+
+    def check_off_between_launches(self) -> bool:
+        """Do ``check_off`` from another thread, or return False during a launch. torch would then keep NCCL's
+        "in progress" as the communicator's state for good, and so miss later errors (!)."""
+        if not self._launching.acquire(blocking=False):
+            return False
+        try:
+            return self.check_off()
+        finally:
+            self._launching.release()
 
     def check_off(self) -> bool:
         """Count the leading collectives that have ended, and return whether the next is known to run. Raises
@@ -66,9 +78,18 @@ class Works:
         return False
 
 
+def may_await_body(wanted: Summing, works: Works, rendezvous: Rendezvous) -> bool:
+    """Return whether ``works`` may wait for a member that starts one of them only after its loop's body. That
+    member is not late until this one has started its own last collective."""
+    return works.started < len(wanted.sums) and rendezvous.has_shorter_pass(
+        wanted.round, wanted.members, works.started, wanted.given_up
+    )
+
+
 class Watchdog:
     """Fails the ``with`` block in which ``works`` sum ``wanted``, if for ``limit_s`` a collective waits and
-    nothing else happens: none starts or ends, and the device completes no gradient.
+    nothing else happens: none starts or ends, and the device completes no gradient. It waits on while
+    ``may_await_body``.
 
     The block must poll ``given_up``. If it does not end soon after that is true, ``abort`` is called.
     """
@@ -123,6 +144,7 @@ class Watchdog:
         wanted, works = self._wanted, self._works
         started = finished = published = 0  # at the last look
         progress = (0, 0, 0)
+        has_ended_pass = False
         deadline = Deadline(self._limit_s, time.monotonic())
         while not self._has_ended.wait(min(LOOK_S, self._limit_s / MIN_LOOKS)):
             if works.finished < works.started:
@@ -135,9 +157,18 @@ class Watchdog:
                 published = count
                 self._rendezvous.started(wanted.round, wanted.members, published, wanted.given_up)
             before, progress = progress, (started, finished, self._computed)
-            if progress != before or not is_waiting:
+            early = wanted.early()
+            if progress == before and not has_ended_pass and 0 < early <= started < len(wanted.sums):
+                has_ended_pass = True
+                self._rendezvous.ended_pass(wanted.round, wanted.members, early, wanted.given_up)
+            is_overdue = progress == before and is_waiting and deadline.has_passed(time.monotonic())
+            if (
+                progress != before
+                or not is_waiting
+                or (is_overdue and may_await_body(wanted, works, self._rendezvous))
+            ):
                 deadline = Deadline(self._limit_s, time.monotonic())
-            elif deadline.has_passed(time.monotonic()):
+            elif is_overdue:
                 # A blocked driver or a slow connection is no fault, unless some member is missing.
                 self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up, finished)
                 if is_running:
@@ -150,4 +181,4 @@ class Watchdog:
         self._set_up()
         while is_there(self._wanted, self._computed):
             self._computed += 1
-        return self._works.check_off()
+        return self._works.check_off_between_launches()

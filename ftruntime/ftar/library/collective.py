@@ -34,7 +34,7 @@ from ftruntime.seams import Summing
 from ._bfloat16 import front_half, round_into, widen
 from ._blocking_calls import Abandoned, BlockingCalls
 from ._revoke import revoke
-from ._watchdog import Watchdog, Works
+from ._watchdog import Watchdog, Works, may_await_body
 from .rendezvous import GROUPS, Rendezvous
 
 Group: TypeAlias = Any  # a process group of torch
@@ -257,7 +257,8 @@ class Collective:
             # A dead member fails the round at once, and a healthy one may well be computing then.
             has_waited = time.monotonic() - works.moved_s > self._timeout_s / 2
             is_unexplained = error.report.error_class is ErrorClass.PEER_LOST and not error.report.accused
-            if has_waited and is_unexplained and not wanted.given_up():
+            may_accuse = has_waited and is_unexplained and not wanted.given_up()
+            if may_accuse and not may_await_body(wanted, works, self._rendezvous):
                 self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up, works.finished)
             raise
         self._busy = False
@@ -272,7 +273,8 @@ class Collective:
             elif runs_beside_script:  # or the GPU would idle for that after the last one
                 self._check_off(works, wanted.given_up)
             check_given_up(wanted.given_up)  # the watchdog may have aborted the group
-            works.start(partial(self._sum, values, wanted.given_up))
+            may_be_held = runs_beside_script and wanted.ready < len(wanted.sums)
+            works.start(partial(self._sum, values, wanted.given_up, may_be_held))
         self._rendezvous.submitted(wanted.round, wanted.members, wanted.given_up)
         idle, finished = 0, works.finished
         while self._check_off(works, wanted.given_up):
@@ -363,15 +365,19 @@ class Collective:
             self._rendezvous.forget(members[0])  # a late reply may still arrive on this connection
             raise failure(ErrorClass.PEER_LOST, f"no group of {len(members)}: {one_line(error)}") from None
 
-    def _sum(self, tensor: torch.Tensor, given_up: Callable[[], bool]) -> Any:
+    def _sum(self, tensor: torch.Tensor, given_up: Callable[[], bool], may_be_held: bool = False) -> Any:
         """Start an asynchronous all-reduce of ``tensor``, and return its work handle.
 
         NCCL chooses an algorithm by the size, and connects each at its first use. torch waits for that in
         this call, but holds no lock. So the abort keeps an abandoned call from writing ``tensor`` (!).
+
+        The call ``may_be_held`` by a script that waits for the GPU, until the group is aborted. torch before
+        2.16 may then poll the aborted communicator until its timeout, so that call too can be abandoned.
         """
         self._busy = True
         group = self._group
         may_connect = self._library.aborts and tensor.nbytes not in self._lengths
+        may_outlast = may_connect or (may_be_held and not self._must_revoke)
         self._lengths.add(tensor.nbytes)
         set_up = thread_setup(tensor.device)
         has_returned = threading.Event()
@@ -384,7 +390,7 @@ class Collective:
                 has_returned.set()
 
         try:
-            return self._calls.run(start, given_up) if may_connect else group.allreduce([tensor])
+            return self._calls.run(start, given_up) if may_outlast else group.allreduce([tensor])
         except Abandoned:
             if self._must_revoke:
                 revoke(group)

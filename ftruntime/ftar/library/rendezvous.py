@@ -11,6 +11,7 @@ all sums.
 
 Where collectives start during the backward pass, a healthy member may itself be held up by one. So a fourth
 key exists once a member has its first gradient, and holds how many it has started while it waits for one.
+Members may start different numbers in that pass. A fifth key holds this number, if the rest takes a while.
 """
 
 from __future__ import annotations
@@ -134,6 +135,23 @@ class Rendezvous:
         """Return whether all members have called ``started``. Those of version 0.10 never do."""
         keys = [f"{round}/started/{member}" for member in members]
         return self._ask(members[0], lambda store: store.check(keys), given_up)
+
+    def ended_pass(
+        self, round: Round, members: tuple[MemberId, ...], count: int, given_up: Callable[[], bool]
+    ) -> None:
+        """Record that this member's backward pass has ended, and that its ``count`` collectives started."""
+        self._ask(members[0], lambda store: store.set(f"{round}/early/{self._me}", str(count)), given_up)
+
+    def has_shorter_pass(
+        self, round: Round, members: tuple[MemberId, ...], count: int, given_up: Callable[[], bool]
+    ) -> bool:
+        """Return whether another member has called ``ended_pass`` with less than ``count``."""
+        keys = [f"{round}/early/{member}" for member in members if member != self._me]
+
+        def look(store: Store) -> bool:
+            return any(store.check([key]) and int(store.get(key)) < count for key in keys)
+
+        return self._ask(members[0], look, given_up)
 
     def accuse_late(
         self,
