@@ -40,8 +40,10 @@ _inside: Final = threading.local()  # a watch opens files too
 
 
 class FileWatch(ABC):
-    """Tells its subclass of Python's file functions, ``torch.save``, safetensors, ``rm``, ``mv`` and ``cp``,
-    before they act. An OSError or a ValueError there is ignored, since the script's call will raise it."""
+    """Tells its subclass of Python's file functions, ``torch.save``, safetensors and ``rm``, before they
+    act. An OSError or a ValueError there is ignored, since the script's call will raise it."""
+
+    _follows_transfers = False  # by mv and cp, with which real jobs stage whole datasets at each start
 
     def __init__(self) -> None:
         self._is_watching = True  # an audit hook cannot be removed
@@ -99,13 +101,13 @@ class FileWatch(ABC):
             if DELETES.search(str(target)):
                 for path in _named_in(target):
                     self._will_remove(path)
-            for is_move, source, path in _transfers(target):
+            for is_move, source, path in _transfers(target) if self._follows_transfers else ():
                 if is_move:
                     self._will_remove(path)
                     self._will_move(source, path)
                 else:
                     for file in (source, *source.rglob("*")):
-                        self._will_write(path / file.relative_to(source), is_new=False)
+                        self._will_write(path / file.relative_to(source), is_new=True)
             return
         if not isinstance(target, str | bytes | os.PathLike):
             return

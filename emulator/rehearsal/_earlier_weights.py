@@ -33,6 +33,8 @@ class EarlierWeights(FileWatch):
     """Keeps the weights from before ``started_unix_s``, and the files that belong to them. ``folder`` is the
     dry run's."""
 
+    _follows_transfers = True
+
     def __init__(self, folder: Path, started_unix_s: float) -> None:
         super().__init__()
         self._folder = folder.resolve()

@@ -68,7 +68,9 @@ class RunStatus:
         if found["status"] == DEAD:  # the store and the launcher are gone
             return True
         if ending.state in ("running", "stopping"):  # unless it holds the folder, the launcher was killed
-            is_final = all(replica["state"] in (DOWN, ABSENT) for replica in found["replicas"])
+            # Its own store has answered, so it lives, even if this host cannot see its lock.
+            states = set() if self._has_log else {replica["state"] for replica in found["replicas"]}
+            is_final = bool(states) and states <= {DOWN, ABSENT}
         else:
             is_final = found["step"] <= ending.step
         return is_final and self.folder is not None and not is_claimed(self.folder)

@@ -67,7 +67,8 @@ def newest_checkpoint(folder: Path, only_file: bool) -> Checkpoint | None:
                     names = {kind_of_file(file.path.name) for one in recorded for file in one.files}
                     resumed = Resumed(save.updates, save.has_optimizer, sorted(names))
                     since = recorded[0].at - CLOCK_LAG_S
-                    return Checkpoint(named.path, _updates([named, *files], earlier), resumed, since)
+                    copies = [file for file in files if file.is_enough or file.size == named.size]
+                    return Checkpoint(named.path, _updates([named, *copies], earlier), resumed, since)
         if are_all:
             return None
         most_bytes *= 8

@@ -259,6 +259,15 @@ def test_a_file_that_the_script_saves_at_its_own_pace_is_no_part_of_the_checkpoi
 
 
 @pytest.mark.slow
+def test_the_step_is_not_taken_from_the_name_of_another_file(life):
+    def save(script, is_torn):
+        in_place(script, is_torn)
+        torch.save(script.model.state_dict(), f"weights_epoch{script.steps // 10}.pt")
+
+    assert life(save, 3, False, "{file} {step}") == "last.pt 30"
+
+
+@pytest.mark.slow
 def test_a_start_reads_no_more_records_after_ten_times_as_many_saves(life, monkeypatch):
     def often(script, is_torn):
         in_place(script, is_torn)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import time
 from threading import Thread
 from types import SimpleNamespace
@@ -112,12 +113,15 @@ def test_a_job_whose_leaders_are_all_silent_is_stalled(tmp_path):
 
 
 @pytest.mark.parametrize("until", [0, 35])
-@pytest.mark.parametrize(("has_launcher", "has_ranks"), [(False, False), (True, False), (False, True)])
+@pytest.mark.parametrize("sign_of_life", [None, "the lock", "ranks", "its own store"])
 def test_a_killed_launcher_shows_although_an_external_store_lives_on(
-    tmp_path, monkeypatch, until, has_launcher, has_ranks
+    tmp_path, monkeypatch, until, sign_of_life
 ):
+    has_launcher, has_ranks = sign_of_life == "the lock", sign_of_life == "ranks"
     leave_behind(tmp_path, training(until=until))
     view, reports, _, _ = remains(tmp_path / "store")
+    if sign_of_life != "its own store":
+        shutil.rmtree(tmp_path / "store")
     view = msgspec.structs.replace(view, leased=(MEMBER,) * has_ranks)
     monkeypatch.setattr(run_status, "connect", lambda where, job: SimpleNamespace(job=job))
     monkeypatch.setattr(run_status, "look", lambda at: status(view, reports))
@@ -125,7 +129,7 @@ def test_a_killed_launcher_shows_although_an_external_store_lives_on(
     write_note(tmp_path / "lives" / FILE, History(0.0, ending=Ending("running")))
     with contextlib.closing(Claim(tmp_path)) if has_launcher else contextlib.nullcontext():
         found = RunStatus(str(tmp_path), "job").read()
-    assert (found["status"] == "dead") == (not has_launcher and not has_ranks)
+    assert (found["status"] == "dead") == (sign_of_life is None)
 
 
 def test_a_full_disk_is_named(tmp_path):
