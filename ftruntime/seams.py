@@ -176,7 +176,7 @@ class Summing(NamedTuple):
     begins: Any = None
     patience_s: float = 0.0
     news: threading.Event | None = None
-    early: Callable[[], int] = lambda: 0
+    early: Callable[[], int] = int  # which returns 0, and can be pickled
 
     @property
     def ready(self) -> int:
