@@ -368,6 +368,11 @@ def history(seed):
             assert max(whole) in habits.whole_steps(), f"trains anew, and loses its checkpoint; {where}"
             yield "met: a start that reads its checkpoint and trains anew"
             return
+        if not log and habits.saves_first and arguments and arguments[0].endswith("/tmp.pt"):
+            # It was given a whole draft, and has reused that name before loading. The next start must do.
+            assert not rule.failed(LifeEnd("exited", Ended.ERROR), Cause.FAILURE), where
+            yield "met: a start that destroys the draft that it is given"
+            continue
         if not log or count.starts_over:  # it could not load what it was given, or the check has stopped it
             lost = [path for path, content in before.items() if contents().get(path) != content]
             assert not (lost and whole), f"has ended, and lost {lost}; {where}"

@@ -20,7 +20,7 @@ def test_a_script_continues_from_its_last_whole_checkpoint_or_ends_with_its_file
 
 def test_histories_that_a_long_search_has_found_end_well():
     """A draft's name is used again after a kill before its rename; a copy is as large as its original."""
-    assert not search([1101, 1247, 1417])[1]
+    assert not search([1101, 1247, 1417, 2317])[1]
 
 
 @pytest.mark.parametrize(
