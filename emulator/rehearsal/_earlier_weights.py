@@ -128,6 +128,7 @@ def put_back(folder: Path) -> PutBack:
     for path, _, target, _ in entries:
         if target:
             moved_to[target] = moved_to.get(path, path)
+    remade = {home for path, *_ in entries if not os.path.isdir(home := os.path.dirname(path))}
     settled = set[str]()  # what the script puts there afterwards is not the user's, whatever its time says
     for path, copy, target, kept_unix_s in entries:
         try:
@@ -144,7 +145,8 @@ def put_back(folder: Path) -> PutBack:
         with contextlib.suppress(OSError):  # or each dry run would leave another name for the same weights
             if path in restored and target not in restored and _is_same_version(path, target):
                 os.unlink(target)
-                os.rmdir(os.path.dirname(target))
+                if os.path.dirname(path) in remade:  # the script has moved the whole folder
+                    os.rmdir(os.path.dirname(target))
     for done in folders:
         shutil.rmtree(done, ignore_errors=True)
     listed.unlink()

@@ -169,10 +169,8 @@ def _needs(named: File, other: File, is_alone: bool, recorded: list[Save]) -> bo
     # A numbered checkpoint does not need a copy, such as last.pt, that each save replaces.
     common = os.path.commonpath([named.path.parent, other.path])
     own = named.path if named.is_enough else named.path.parent
-    return [bool(re.search(r"\d", os.path.relpath(path, common))) for path in (own, other.path)] != [
-        True,
-        False,
-    ]
+    is_numbered = [bool(re.search(r"\d", os.path.relpath(path, common))) for path in (own, other.path)]
+    return is_numbered != [True, False]
 
 
 def _updates(files: list[File], earlier: list[Save]) -> int:

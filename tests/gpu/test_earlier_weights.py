@@ -106,6 +106,17 @@ def test_weights_are_copied_where_they_cannot_be_linked_and_a_full_disk_stops_th
     assert [Path(name).read_bytes() for name in TRAINED[:2]] == list(map(content, TRAINED[:2]))
 
 
+@pytest.mark.parametrize(("name", "target"), [("last.pt", "backup/last.pt"), ("export", "backup/export")])
+def test_a_move_is_undone_and_the_users_empty_folder_stays(watch, name, target):
+    Path("backup").mkdir()
+    before = sorted(Path().rglob("*"))
+    weights, run = watch("run")
+    weights._will_move(Path(name).absolute(), Path(target).absolute())
+    os.rename(name, target)
+    put_back(run)
+    assert sorted(Path().rglob("*")) == before
+
+
 def test_a_link_and_its_target_come_back(watch):
     Path("newest").symlink_to("best.pt")
     weights, run = watch("run")
