@@ -123,9 +123,8 @@ class SaveRecorder:
         self._now = _Save(0, resumed.updates if resumed else 0)
         # The last for which the optimizer's state was taken. Before the first step, no hook shows that.
         self._taken = self._now if resumed and resumed.has_optimizer else None
-        self._buffered: _Save | None = (
-            None  # the last for which torch.save wrote to memory what ``is_enough``
-        )
+        # The last for which torch.save wrote to memory what ``is_enough``.
+        self._buffered: _Save | None = None
         self._begun_s = 0.0  # when the last file was
         self._has_warned = False
         self.forget()
@@ -141,9 +140,8 @@ class SaveRecorder:
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Take in one of Python's audit events."""
-        if event == "open" and self._resumed and not (self._has_loaded or arguments[2] & os.O_WRONLY):
-            read = _absolute(arguments[0])
-            self._has_loaded = read is not None and self._resumed.knows(read)
+        if event == "open" and not arguments[2] & os.O_WRONLY:
+            self._will_read(arguments[0])
         if event not in EVENTS or not self._is_recording():
             return
         if event == "open" and not (arguments[2] & (os.O_TRUNC | os.O_CREAT) and ~arguments[2] & os.O_APPEND):
@@ -245,6 +243,12 @@ class SaveRecorder:
                 yield
         finally:
             self._inside.is_set = False
+
+    def _will_read(self, target: Any) -> None:
+        """Note whether the script loads its checkpoint. That matters only before its first step."""
+        if self._resumed and not (self._has_loaded or self._now.step) and os.getpid() == self._pid:
+            path = _absolute(target)
+            self._has_loaded = path is not None and self._resumed.knows(path)
 
     def _is_recording(self) -> bool:
         count = self._counter.count
