@@ -114,17 +114,20 @@ def _peak_bytes(folder, changes, fault, read):
         content += content[8:100]
     elif fault == "length":
         content[8:12] = (len(content) - 100).to_bytes(4, "little")
-    log.write_bytes(content)
-    tracemalloc.start()
-    try:
-        if fault == "length":
-            with pytest.raises(DamagedLog, match="is damaged at byte 8"):
-                read(folder)
-        else:
-            assert read(folder).head == store.register.head
-        return tracemalloc.get_traced_memory()[1], len(content)
-    finally:
-        tracemalloc.stop()
+    peaks = []
+    for _ in range(2):  # the peak is the whole process's, and only the reader's part comes in each reading
+        log.write_bytes(content)
+        tracemalloc.start()
+        try:
+            if fault == "length":
+                with pytest.raises(DamagedLog, match="is damaged at byte 8"):
+                    read(folder)
+            else:
+                assert read(folder).head == store.register.head
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    return min(peaks), len(content)
 
 
 def _started(folder):
