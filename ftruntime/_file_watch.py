@@ -12,7 +12,7 @@ import shlex
 import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -27,7 +27,6 @@ EVENTS: Final = frozenset(
 )
 COMPILERS: Final = ("torch._inductor", "torch._dynamo", "torch._functorch", "triton")  # they keep caches
 DELETES: Final = re.compile(r"""(^|[\s;&|'"/])rm[\s'"]""")
-TRANSFERS: Final = re.compile(r"(?:^|[;&|]|\s-c)\s*(?:\S*/)?(mv|cp)\s([^;&|>]+)")
 ANEW: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
 # These open files in native code, which raises no audit event. The columns are the module, the function, the
 # position and name of its path, and how it opens that.
@@ -42,8 +41,6 @@ _inside: Final = threading.local()  # a watch opens files too
 class FileWatch(ABC):
     """Tells its subclass of Python's file functions, ``torch.save``, safetensors and ``rm``, before they
     act. An OSError or a ValueError there is ignored, since the script's call will raise it."""
-
-    _follows_transfers = False  # by mv and cp, with which real jobs stage whole datasets at each start
 
     def __init__(self) -> None:
         self._is_watching = True  # an audit hook cannot be removed
@@ -60,6 +57,11 @@ class FileWatch(ABC):
     @abstractmethod
     def _will_remove(self, path: Path) -> None:
         """The file or folder ``path`` is about to be deleted, or another renamed to it."""
+
+    def _will_run(self, command: Any) -> None:
+        if DELETES.search(str(command)):
+            for path in named_in(command):
+                self._will_remove(path)
 
     def _will_move(self, path: Path, target: Path) -> None:
         return
@@ -98,16 +100,7 @@ class FileWatch(ABC):
     def _see(self, event: str, arguments: tuple[Any, ...]) -> None:
         target = arguments[event in ("os.rename", "subprocess.Popen")]
         if event in ("os.system", "subprocess.Popen"):
-            if DELETES.search(str(target)):
-                for path in _named_in(target):
-                    self._will_remove(path)
-            for is_move, source, path in _transfers(target) if self._follows_transfers else ():
-                if is_move:
-                    self._will_remove(path)
-                    self._will_move(source, path)
-                else:
-                    for file in (source, *source.rglob("*")):
-                        self._will_write(path / file.relative_to(source), is_new=True)
+            self._will_run(target)
             return
         if not isinstance(target, str | bytes | os.PathLike):
             return
@@ -167,20 +160,9 @@ def record_saves(folder: Path, counter: StepCounter) -> None:
             when_imported(module, functools.partial(wrap, module, name, position, keyword))
 
 
-def _named_in(command: Any) -> list[Path]:
+def named_in(command: Any) -> list[Path]:
     """Return the existing paths among the words of a shell command, or of a list of arguments."""
     parts = [command] if isinstance(command, str | bytes) else command
     words = [word for part in parts for word in shlex.split(os.fsdecode(part).replace(";", " "))]
     patterns = [os.path.expanduser(os.path.expandvars(word)) for word in words]
     return [Path(name).absolute() for pattern in patterns for name in glob.glob(pattern)]
-
-
-def _transfers(command: Any) -> Iterator[tuple[bool, Path, Path]]:
-    """Yield whether ``command`` moves or copies, from where, and to where."""
-    is_line = isinstance(command, str | bytes | os.PathLike)
-    line = " ".join(map(os.fsdecode, [command] if is_line else command))
-    for program, words in TRANSFERS.findall(line):
-        *sources, last = [word for word in shlex.split(words) if not word.startswith("-")]
-        target = Path(os.path.expanduser(os.path.expandvars(last))).absolute()
-        for source in _named_in(shlex.join(sources)):
-            yield program == "mv", source, target / source.name if target.is_dir() else target

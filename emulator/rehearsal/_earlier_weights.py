@@ -12,12 +12,14 @@ import glob
 import json
 import os
 import re
+import shlex
 import shutil
 import socket
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from ftruntime._file_watch import TENSOR_FILE, FileWatch, is_compilers_call
+from ftruntime._file_watch import TENSOR_FILE, FileWatch, is_compilers_call, named_in
 from ftruntime._kept_files import INDEX, KeptFiles
 from ftruntime.protocol.description import some
 from ftruntime.script_saves._names import CHECKPOINT, LOG_FILE
@@ -26,14 +28,13 @@ from ftruntime.step_count import file_time
 OTHER_WEIGHTS: Final = re.compile(r"^\.metadata$|\.(bin|onnx|gguf)$")
 # In the working folder, weights lie beside results that a user wants renewed. These belong to the weights.
 DESCRIBES_WEIGHTS: Final = re.compile(r"(config|index)\.json$|^(latest|last)([._]|$)")
+TRANSFERS: Final = re.compile(r"(?:^|[;&|]|\s-c)\s*(?:\S*/)?(mv|cp)\s([^;&|>]+)")
 GROWING: Final = re.compile(r"\.(log|csv|jsonl|lock|pyc)$|tfevents")
 
 
 class EarlierWeights(FileWatch):
     """Keeps the weights from before ``started_unix_s``, and the files that belong to them. ``folder`` is the
     dry run's."""
-
-    _follows_transfers = True
 
     def __init__(self, folder: Path, started_unix_s: float) -> None:
         super().__init__()
@@ -59,6 +60,17 @@ class EarlierWeights(FileWatch):
     def _will_move(self, path: Path, target: Path) -> None:
         for file in self._precious_in(path := _in_real_folder(path)):
             self._keep(file, is_rewritten=False, moved_to=_in_real_folder(target) / file.relative_to(path))
+
+    def _will_run(self, command: Any) -> None:
+        """Follow ``mv`` and ``cp`` too. A real job does not, since it may stage a dataset at each start."""
+        super()._will_run(command)
+        for is_move, source, path in _transfers(command):
+            if is_move:
+                self._will_remove(path)
+                self._will_move(source, path)
+            else:
+                for file in (source, *source.rglob("*")):
+                    self._will_write(path / file.relative_to(source), is_new=True)
 
     def _precious_in(self, path: Path) -> list[Path]:
         if path.is_symlink() or not path.is_dir():
@@ -200,3 +212,14 @@ def _is_weights(path: Path) -> bool:
     with contextlib.suppress(OSError), path.open("rb") as file:
         return bool(TENSOR_FILE.match(file.read(16)))
     return False
+
+
+def _transfers(command: Any) -> Iterator[tuple[bool, Path, Path]]:
+    """Yield whether ``command`` moves or copies, from where, and to where."""
+    is_line = isinstance(command, str | bytes | os.PathLike)
+    line = " ".join(map(os.fsdecode, [command] if is_line else command))
+    for program, words in TRANSFERS.findall(line):
+        *sources, last = [word for word in shlex.split(words) if not word.startswith("-")]
+        target = Path(os.path.expanduser(os.path.expandvars(last))).absolute()
+        for source in named_in(shlex.join(sources)):
+            yield program == "mv", source, target / source.name if target.is_dir() else target
