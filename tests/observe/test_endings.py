@@ -195,6 +195,8 @@ def test_a_kill_between_sigterm_and_the_save_leaves_the_job_dead(job):
     do(job, launcher, "SIGTERM")
     job.runs_until(lambda: read_history(job.folder / "run/lives").ending.state == "stopping")
     launcher.kill()
+    # Its store dies with its main thread, but the folder stays locked until its last thread has ended.
+    assert job.exit_status(launcher) == -signal.SIGKILL, job.output
     assert_shown(job, "dead", "killed")
 
 
