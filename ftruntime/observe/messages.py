@@ -41,14 +41,15 @@ _role = ""
 
 
 def log_as(role: str) -> None:
-    """Name this process in its messages, as "launcher" or "rank 1/0"."""
+    """Name this process in its messages, as "launcher" or "node"."""
     global _role
     _role = role
 
 
 def _origin() -> str:
     replica, position = os.environ.get("FTHSDP_REPLICA"), os.environ.get("RANK")
-    return f"fthsdp {_role or (f'rank {replica}/{position}' if replica and position else '')}".rstrip()
+    rank = f"replica {replica} rank {position}" if replica and position else ""
+    return f"fthsdp {_role or rank}".rstrip()
 
 
 def _log(level: int, line: str) -> None:

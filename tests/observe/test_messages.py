@@ -32,10 +32,20 @@ def levels(capsys):
     return PREFIX.findall(capsys.readouterr().err)
 
 
-def test_a_line_has_the_time_the_level_and_the_rank(logger, capsys):
+def test_a_line_has_the_time_the_level_the_replica_and_the_rank(logger, capsys):
     say("100% %s \x1b[2J")
     line = capsys.readouterr().err
-    assert PREFIX.match(line) and line.endswith(" WARNING [fthsdp rank 3/7] 100% %s \\x1b[2J\n")
+    assert PREFIX.match(line) and line.endswith(" WARNING [fthsdp replica 3 rank 7] 100% %s \\x1b[2J\n")
+
+
+@pytest.mark.parametrize("origin", ["replica 3 rank 7", "rank 3/7"], ids=["this release", "release 0.10"])
+def test_the_launcher_finds_why_a_rank_ends_behind_the_prefix_of_its_release(origin, tmp_path):
+    reason = "rank 3/7 of job ends: the disk is full"
+    errors = ErrorOutput(Loop(), tmp_path)
+    with errors.file("rank", 0) as file:
+        file.write(f"2027-01-04 05:01:00.000 ERROR [fthsdp {origin}] {reason}\nlater words\n".encode())
+    assert errors.last("rank") == reason
+    errors.close()
 
 
 def test_a_script_sets_the_level_but_cannot_hide_why_a_rank_ends(logger, capsys):
