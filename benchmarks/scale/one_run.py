@@ -3,7 +3,6 @@
     python -m benchmarks.scale.one_run sizes
 
 sizes   1,024 and 8,192 ranks on four nodes, through three drawn faults
-seeds   the README's command with 20 seeds
 pairs   the README's command in this checkout and in --other, in turns, with three seeds
 slurm   the same job under a real Slurm, on three hosts made of network namespaces; needs root
 ray     the same under a real Ray, whose hosts have one CPU each
@@ -121,15 +120,6 @@ def sizes(options: argparse.Namespace) -> str:
     return "\n".join(rows)
 
 
-def seeds(options: argparse.Namespace) -> str:
-    """Return how many seeds pass."""
-    (ranks,) = options.ranks or (2048,)
-    runs = [measure(options.out, ranks, 2, options.seed + number) for number in range(options.seeds)]
-    times = sorted(run.wall_s for run in runs)
-    passed = sum(not run.status for run in runs)
-    return f"{passed} of {len(runs)} seeds passed at {ranks:,} ranks, in {times[0]:.0f} to {times[-1]:.0f} s."
-
-
 def pairs(options: argparse.Namespace) -> str:
     """Return the times of both checkouts, each with its own example and with the mock already compiled."""
     rows = ["| seed | faults | the other checkout | this one | ratio |", "|---" * 5 + "|"]
@@ -194,12 +184,11 @@ def on_hosts(options: argparse.Namespace) -> str:
 
 
 def main() -> None:
-    parts = {"sizes": sizes, "seeds": seeds, "pairs": pairs, "slurm": on_hosts, "ray": on_hosts}
+    parts = {"sizes": sizes, "pairs": pairs, "slurm": on_hosts, "ray": on_hosts}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--ranks", type=int, action="append", help="of the whole job")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--seeds", type=int, default=20)
     parser.add_argument("--other", type=Path, help="for pairs: a checkout with its own .venv")
     parser.add_argument("--slowdown", type=float, default=32, help="on hosts, which share the cores")
     parser.add_argument("--write", action="store_true", help="put the result into one_run.md")
