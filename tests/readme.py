@@ -21,7 +21,8 @@ VARYING = {
     r"^(step  |replica \d+ ) +[\d#x. ]+$": r"\1",
     # The survivor may still commit the step of the first fault. The second then hits the recovering replica.
     r"; \d+ retr(y|ies)": "",
-    r"\d+ recover(y|ies)|[\d,]+ samples|loaded their [\d,]+|[\d.,]+ [GM]iB of|in \d+ s": "N",
+    r"\d+ recover(y|ies)|[\d,]+ samples|loaded their [\d,]+|in \d+ s": "N",
+    r"[\d.,]+ [GM]iB of": "... of",
     r"the RDMA all-reduce": "RDMA",
     r"rehearsal-[\w-]+": "rehearsal",
 }
