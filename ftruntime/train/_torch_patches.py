@@ -1,4 +1,4 @@
-"""Holds all that a job replaces in torch, where torch has no hook. docs/train.md lists it for users.
+"""Holds all that a job replaces in torch, where torch has no hook. This folder's README lists it.
 
 Each replacement is a context manager, which puts the original back.
 """

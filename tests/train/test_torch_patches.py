@@ -45,7 +45,8 @@ def test_the_manual_lists_each_replacement_and_each_is_undone():
         patches.fused_on_shards(),
     ):
         changed = changed_since(before)
-    listed = (Path(__file__).parents[2] / "docs/train.md").read_text().partition("replaces in torch")[2]
+    readme = Path(patches.__file__).with_name("README.md").read_text()
+    listed = readme.partition("## What a job replaces in torch")[2].partition("\n## ")[0]
     assert len(changed) == 12 and not [name for name in changed if f"{name}`" not in listed]
     assert not changed_since(before)
 
