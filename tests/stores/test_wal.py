@@ -3,6 +3,7 @@ refused."""
 
 from __future__ import annotations
 
+import gc
 import random
 import tracemalloc
 
@@ -99,6 +100,15 @@ def test_a_reader_takes_no_record_that_is_being_appended_for_damage(tmp_path):
     assert list(records) == []
 
 
+@pytest.fixture
+def no_collections():
+    """A full collection empties Python's lists of free tuples, and tracemalloc counts their refilling."""
+    gc.collect()
+    gc.disable()
+    yield
+    gc.enable()
+
+
 def _peak_bytes(folder, changes, fault, read):
     """Return the memory that ``read`` needs for a store with so many ``changes``, and the log's size."""
     store = DurableRegister(folder, history=True)
@@ -115,7 +125,7 @@ def _peak_bytes(folder, changes, fault, read):
     elif fault == "length":
         content[8:12] = (len(content) - 100).to_bytes(4, "little")
     peaks = []
-    for _ in range(2):  # the peak is the whole process's, and only the reader's part comes in each reading
+    for _ in range(2):  # now and then, a Path makes Python rebuild its table of interned strings
         log.write_bytes(content)
         tracemalloc.start()
         try:
@@ -136,6 +146,7 @@ def _started(folder):
     return store.register
 
 
+@pytest.mark.usefixtures("no_collections")
 @pytest.mark.parametrize("fault", ["none", "torn", "length"])
 @pytest.mark.parametrize("read", [_started, register_in], ids=["start", "status"])
 def test_a_log_of_ten_times_the_length_is_read_in_the_same_memory(tmp_path, small_pieces, read, fault):
