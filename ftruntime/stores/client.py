@@ -6,6 +6,8 @@ delivers the current state and the leases that have ended meanwhile.
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from typing import Any
 
 from ftruntime.observe import Report
@@ -28,6 +30,7 @@ from .watch_delivery import WatchDelivery
 
 FIRST_REST_S, LAST_REST_S = 0.02, 1.0  # back-off between connection attempts
 SILENT_S = 10.0  # reconnect if the store's host acknowledges nothing for this long
+_POLL_S = 0.002  # between the reads of a drain
 
 decode_answers = decoder(StoreReply, Changed, RankEndpoints, CurrentState)
 
@@ -59,6 +62,9 @@ class EmbeddedClient:
         self._rest = FIRST_REST_S
         self._of, self._closed = of, False
         self._unsent: list[StoreRequest] = []
+        self._unanswered = 0  # requests on the present connection
+        self._received: deque[StoreReply | Changed | RankEndpoints | CurrentState] = deque()
+        self._is_draining = False
         self.up = False
         self.reason = ""  # why it is not up
         self._dial()
@@ -69,6 +75,7 @@ class EmbeddedClient:
         """Send a request. During the first connection attempt it is queued; during an outage it is
         dropped."""
         if self._connection is not None:
+            self._unanswered += 1
             self._connection.send(Frame(StoreRequest(call, request)))
         elif not self.reason:
             self._unsent.append(StoreRequest(call, request))
@@ -109,6 +116,7 @@ class EmbeddedClient:
         self.up, self.reason = True, ""
         connection.send(Frame(Subscribe(self._callbacks.change is not None, self._of)))
         self._news.announce_again()
+        self._unanswered = len(self._unsent)
         for ask in self._unsent:
             connection.send(Frame(ask))
         self._unsent.clear()
@@ -120,7 +128,25 @@ class EmbeddedClient:
         self._rest = min(LAST_REST_S, 2 * self._rest)
 
     def drain(self, seconds: float) -> None:
-        """Do nothing, since requests are passed to the socket immediately."""
+        """Wait for the store's answers. To have sent the requests is not enough: a close with unread data
+        resets the connection, and the store then drops what it has not read.
+
+        The caller may be a callback, so what comes meanwhile is delivered after it has returned.
+        """
+        connection, deadline_s = self._connection, self._loop.now() + seconds
+        if connection is None:
+            return
+        self._is_draining = True
+        try:
+            connection.exchange()
+            while connection.open and (self._unanswered or connection.queued):
+                if self._loop.now() >= deadline_s:
+                    break
+                time.sleep(_POLL_S)
+                connection.exchange()
+        finally:
+            self._is_draining = False
+        self._loop.soon(self._deliver)
 
     def close(self) -> None:
         self._closed = True
@@ -131,6 +157,14 @@ class EmbeddedClient:
 
     def _heard(self, message: StoreReply | Changed | RankEndpoints | CurrentState, payload: object) -> None:
         if isinstance(message, StoreReply):
-            self._callbacks.answer(message.call, message.answer)
-        else:
-            self._news.tell(message)
+            self._unanswered -= 1
+        self._received.append(message)
+        self._deliver()
+
+    def _deliver(self) -> None:
+        while self._received and not (self._is_draining or self._closed):
+            message = self._received.popleft()
+            if isinstance(message, StoreReply):
+                self._callbacks.answer(message.call, message.answer)
+            else:
+                self._news.tell(message)

@@ -251,6 +251,15 @@ class Connection:
         if mask & WRITE and self.open:
             self._flush()
 
+    def exchange(self) -> None:
+        """Send and receive what the socket allows now, for a caller that keeps the loop from running."""
+        try:
+            self._parse()  # if ``on_message`` is the caller, the buffer may be full of later frames
+        except FrameError as error:
+            self.lose(str(error))
+        self._flushed()
+        self._read()
+
     def _read(self) -> None:
         budget = self.turn
         while self.open and budget > 0:
