@@ -55,8 +55,9 @@ def test_saves_restarts_and_new_runs_store_one_copy_that_outlasts_rotation(
     torch.testing.assert_close(untied, expected, rtol=0, atol=0)
 
 
-def test_a_save_and_a_pause_copy_no_frozen_weight(job):
+def test_a_save_and_a_pause_copy_no_frozen_weight(job, monkeypatch):
     job.update()
+    monkeypatch.setattr(sys, "intern", str)  # or a Path may make Python rebuild a table of megabytes
     tracemalloc.start()
     try:
         job.shelf.write("step-1-a", job.copy())

@@ -61,9 +61,11 @@ trap 'kill $!; echo saved; exit $LAUNCH' USR1
 /bin/sleep 600 & echo trains; wait"""
 
 
-def catches(process, number):
-    (mask,) = re.findall(r"SigCgt:\s*(\w+)", Path(f"/proc/{process.pid}/status").read_text())
-    return int(mask, 16) >> (number - 1) & 1
+def awaits(process, *numbers):
+    """Whether it has its traps and sleeps. Bash may put off a trap that comes just before its ``wait``."""
+    status = Path(f"/proc/{process.pid}/status").read_text()
+    (mask,) = re.findall(r"SigCgt:\s*(\w+)", status)
+    return "State:\tS" in status and all(int(mask, 16) >> (number - 1) & 1 for number in numbers)
 
 
 @pytest.mark.parametrize(
@@ -83,7 +85,7 @@ def test_a_job_is_requeued_at_its_time_limit_only_if_it_has_stopped(
     with Processes(tmp_path, **variables, LAUNCH=str(launch), STATUS=str(status)) as job:
         script = job.start("bash", EXAMPLE)
         job.until_printed("trains")
-        job.runs_until(lambda: catches(script, signal.SIGUSR1) and catches(script, signal.SIGTERM))
+        job.runs_until(lambda: awaits(script, signal.SIGUSR1, signal.SIGTERM))
         script.send_signal(number)
         assert job.exit_status(script) == exit_status
     assert job.output.splitlines() == ["trains", "saved", *["requeue 7"] * requeues]

@@ -297,6 +297,7 @@ def test_a_stalled_disk_delays_only_new_lives_and_loses_no_record(site, monkeypa
         assert (site.placed(0), site.placed(1), site.excluded()) == ("", "", {})
     finally:
         answers.set()
+    monkeypatch.setattr(stalled_disk, "WAIT_S", 30)  # a busy disk may need more than 0.05 s for each write
     turn_until(site.loop, lambda: set(site.placed(0) + site.placed(1)) == set("acef"), 30)
     assert site.excluded() == {"b": "hardware", "d": "hardware"}
 

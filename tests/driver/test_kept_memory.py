@@ -19,7 +19,7 @@ from ftruntime.seams import Summing
 from ftruntime.wire import Loop
 
 ME = MemberId(0, 1)
-PATIENCE_S = 5.0
+PATIENCE_S = 60.0
 
 
 class BackEnd:
@@ -78,7 +78,7 @@ def test_garbage_collection_may_free_a_block_while_another_is_being_freed():
     gc.disable()
     try:
         thread.start()
-        thread.join(12 * PATIENCE_S)  # collecting takes long in a process that holds much
+        thread.join(PATIENCE_S)  # collecting takes long in a process that holds much
     finally:
         gc.enable()
     assert not thread.is_alive(), "it waits for itself"

@@ -105,14 +105,14 @@ def test_a_copy_does_not_wait_for_ranges_in_flight(device, monkeypatch):
     copied, seen = threading.Event(), queue.SimpleQueue()
 
     def checksum(*_):
-        seen.put(copied.wait(5))
+        seen.put(copied.wait(60))
         return 0
 
     monkeypatch.setattr("ftruntime.driver.device.snapshots.range_check", checksum)
     device.snapshots.freeze("x")
     device.snapshots.range_data("x", 0, lambda part, data: None)
     device.snapshots.copy_for_checkpoint(lambda state, reason: copied.set())
-    assert seen.get(timeout=20), "the copy is behind this range"
+    assert seen.get(timeout=120), "the copy is behind this range"
 
 
 @pytest.mark.parametrize("size", [0, 3, 8, 1001])

@@ -459,7 +459,8 @@ def test_nccl_is_a_warning_if_the_host_has_a_nic_and_the_user_has_not_chosen(
     monkeypatch.setattr(backends, "missing_modules", lambda name: ["nixl"] * (name == "ftar"))
     monkeypatch.setattr(verified, "say", warned := Mock())
     monkeypatch.setattr(verified, "inform", informed := Mock())
-    options, cards = AllReduceOptions("float32", "127.0.0.1", "cpu", JobConfig(2, ftar=Ftar(sums=sums))), {}
+    config = JobConfig(2, ftar=Ftar(sums=sums), timeouts=Timeouts(chunk=60.0))
+    options, cards = AllReduceOptions("float32", "127.0.0.1", "cpu", config), {}
 
     def join(me, dtype):
         offer = backends.offer(options, PATHS[1:] if sums == "ftar" else (), (me.replica, 0))

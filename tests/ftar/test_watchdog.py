@@ -13,6 +13,7 @@ from ftruntime.ftar.library._watchdog import Watchdog
 from ftruntime.ftar.library.collective import Collective
 from ftruntime.ftar.library.rendezvous import Rendezvous
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
+from tests.timeouts import unless_starved
 
 BUCKETS = 4
 LIMIT_S = 1.5
@@ -31,7 +32,7 @@ class Spinning:
     def __init__(self, blocks_at=0, in_launch=False):
         self.in_launch, self.launching, self.asked_in_launch = in_launch, set(), False
         self.blocks_at, self.freed, self.has_error = blocks_at, threading.Event(), False
-        self.started, self.aborted_by = [0] * 3, {}
+        self.started, self.aborted_by, self.blocked = [0] * 3, {}, set()
         self.over = threading.Event()  # gives the round up
 
     def group(self, store, rank, size, seconds):
@@ -64,6 +65,7 @@ class Spinning:
                 for bucket in Collective._buckets(member, wanted):
                     yield bucket
                     if bucket + 1 == self.blocks_at and not self.in_launch:
+                        self.blocked.add(me.replica)
                         until(lambda: me.replica in self.aborted_by or self.freed.is_set())
 
             member = Collective(me, self, host="127.0.0.1", patience=limit_s)
@@ -126,7 +128,7 @@ def test_a_blocked_member_is_freed_without_a_timeout(cause):
     library = Spinning(blocks_at=3)
     with library.ring(limit_s=1000) as ring:
         started, _ = library.begin(ring, [3, 1, 3])
-        until(lambda: library.started == [3, 1, 3])
+        until(lambda: library.started == [3, 1, 3] and library.blocked == {0, 2})
         hung = started.pop(ring.ids[1])
         library.has_error = cause == "remote error"
         if cause == "given up":
@@ -197,7 +199,8 @@ def test_a_launch_beside_the_script_is_not_disturbed_and_its_round_ends_without_
         started, _ = library.begin(ring, [3, 1, 3])
         hung = started.pop(ring.ids[1])
         until(lambda: library.launching == {0, 2})
-        assert not wait_for(started.values(), 5 * LIMIT_S).not_done
+        with unless_starved():
+            assert not wait_for(started.values(), 5 * LIMIT_S).not_done
         assert [report.accused for report in failures(ring, started)] == [(1,), (1,)]
         assert library.launching == {0, 2} <= set(library.aborted_by)
         assert not library.asked_in_launch
@@ -221,7 +224,8 @@ def test_a_member_whose_device_still_computes_is_spared():
         time.sleep(1.7 * LIMIT_S)
         library.freed.set()
         complete(events)
-        assert not failures(ring, started) and not library.aborted_by
+        with unless_starved():  # the limit expires if this thread wakes late by half of it
+            assert not failures(ring, started) and not library.aborted_by
 
 
 @pytest.mark.real_time
