@@ -138,8 +138,9 @@ def test_replicas_with_different_numbers_of_early_buckets_may_run_a_long_body(st
         job.patience_s = PATIENCE_S
         job.fthsdp("launch", "--replicas", 3, "--max-restarts", 0, "--", HERE / "uneven_job.py")
         assert job.statuses() == [0], job.diagnosis()
-    started = dict(re.findall(r"replica (\d) has started (\d+)", job.output))
-    assert 0 < int(started["1"]) < int(started["0"]) == int(started["2"]), job.output
+    counts = sorted(re.findall(r"replica (\d) has started (\d+) of (\d+)", job.output))
+    _, started, ready = ([*map(int, column)] for column in zip(*counts, strict=True))
+    assert 0 < ready[1] < ready[0] == ready[2] and started == [ready[1]] * 3, job.output
     assert "fails:" not in job.output
 
 

@@ -12,7 +12,7 @@ from ftruntime.train.model import bucket_groups
 
 LAYERS, WIDTH, CHUNK_S = 4, 1 << 17, 4
 replica = int(os.environ["FTHSDP_REPLICA"])
-rounds = []
+events, rounds = [], []
 
 
 class Layer(torch.nn.Module):
@@ -25,6 +25,7 @@ class Layer(torch.nn.Module):
 
 
 def sum_buckets(self, wanted, device, plain=collective.Collective._sum_buckets):
+    events.append(wanted.events)
     try:
         plain(self, wanted, device)
     except collective.Failure as error:
@@ -49,5 +50,6 @@ for step in Trainer(model, optimizer, data=data, config=settings).steps(until=6)
     for x in step:
         step.backward(model(x.to(local_device())).mean())
     if step.number == 4 and step.first_attempt:
-        time.sleep(2 * CHUNK_S)
-        print(f"replica {replica} has started {rounds[-1].started}", flush=True)
+        time.sleep(CHUNK_S)
+        print(f"replica {replica} has started {rounds[-1].started} of {len(events[-1])}", flush=True)
+        time.sleep(CHUNK_S)

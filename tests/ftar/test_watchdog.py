@@ -2,6 +2,7 @@
 
 import threading
 import time
+from concurrent.futures import FIRST_COMPLETED
 from concurrent.futures import wait as wait_for
 from contextlib import closing, contextmanager
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from conformance.allreduce import Ring
 from ftruntime.ftar.library._watchdog import Watchdog
 from ftruntime.ftar.library.collective import Collective
 from ftruntime.ftar.library.rendezvous import Rendezvous
+from ftruntime.ftar.waiting import failure
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from tests.timeouts import unless_starved
 
@@ -32,6 +34,7 @@ class Spinning:
     def __init__(self, blocks_at=0, in_launch=False):
         self.in_launch, self.launching, self.asked_in_launch = in_launch, set(), False
         self.blocks_at, self.freed, self.has_error = blocks_at, threading.Event(), False
+        self.is_silent, self.launched_by = False, {}
         self.started, self.aborted_by, self.blocked = [0] * 3, {}, set()
         self.over = threading.Event()  # gives the round up
 
@@ -43,6 +46,7 @@ class Spinning:
         def allreduce(tensors):
             wait()
             number = self.started[rank] = self.started[rank] + 1
+            self.launched_by[rank, number] = threading.current_thread().name
             if self.in_launch and number == self.blocks_at:
                 self.launching.add(rank)
                 self.freed.wait(PATIENCE_S)
@@ -51,7 +55,11 @@ class Spinning:
 
         def is_completed(number):
             self.asked_in_launch |= rank in self.launching
-            return min(self.started) >= number or rank in self.aborted_by or self.has_error
+            return (
+                (min(self.started) >= number and not self.is_silent)
+                or rank in self.aborted_by
+                or self.has_error
+            )
 
         return SimpleNamespace(allreduce=allreduce, rank=rank)
 
@@ -150,7 +158,7 @@ def test_a_long_step_in_which_nobody_waits_for_another_is_spared(gradients, bloc
     with library.ring() as ring:
         started, events = library.begin(ring, gradients)
         until(lambda: library.started == launched)
-        time.sleep(2 * LIMIT_S)
+        time.sleep(3 * LIMIT_S)
         assert library.started == launched
         library.freed.set()
         complete(events)
@@ -164,7 +172,7 @@ def test_a_member_with_fewer_early_buckets_is_spared_while_the_others_run_their_
     with library.ring() as ring:
         started, events = library.begin(ring, [3, 1, 3], early=[3, 1, 3])
         until(lambda: library.started == [3, 1, 3])
-        time.sleep(2 * LIMIT_S)
+        time.sleep(3 * LIMIT_S)
         assert not library.aborted_by
         if ending == "all go on":
             complete(events)
@@ -182,6 +190,36 @@ def test_a_member_with_fewer_early_buckets_is_spared_while_the_others_run_their_
 
 
 @pytest.mark.real_time
+@pytest.mark.parametrize("hangs", [False, True])
+def test_no_kernel_waits_for_the_body_of_a_member_that_has_had_fewer_early_buckets(hangs):
+    """So a script that waits for its device gets to its last bucket."""
+    library = Spinning()
+    with library.ring() as ring:
+        assert not failures(ring, library.begin(ring, [BUCKETS] * 3, early=[3, 1, 3])[0])
+        started, events = library.begin(ring, [3, 1, 3], early=[3, 1, 3])
+        until(lambda: min(library.started) == BUCKETS + 1)
+        time.sleep(LIMIT_S / 5)
+        assert library.started == [BUCKETS + 1] * 3
+        behind = started.pop(ring.ids[1])
+        complete(events[:: 2 if hangs else 1])
+        assert [report.accused for report in failures(ring, started)] == [(1,), (1,)] * hangs
+        library.over.set()
+        behind.result()
+
+
+def test_a_pass_that_gives_more_buckets_than_the_last_one_overlaps_too():
+    library = Spinning()
+    with library.ring(PATIENCE_S) as ring:
+        assert not failures(ring, library.begin(ring, [BUCKETS] * 3, early=[3, 1, 3])[0])
+        started, events = library.begin(ring, [3, 1, 3])
+        until(lambda: library.started == [BUCKETS + 1] * 3)
+        events[1].append(None)
+        until(lambda: library.started == [BUCKETS + 2] * 3)
+        complete(events)
+        assert not failures(ring, started)
+
+
+@pytest.mark.real_time
 def test_a_member_whose_device_hangs_in_a_pass_that_its_host_has_ended_is_accused():
     library = Spinning()
     with library.ring() as ring:
@@ -193,7 +231,7 @@ def test_a_member_whose_device_hangs_in_a_pass_that_its_host_has_ended_is_accuse
 
 
 @pytest.mark.real_time
-def test_a_launch_beside_the_script_is_not_disturbed_and_its_round_ends_without_it():
+def test_a_round_ends_without_a_launch_that_is_held_beside_the_script():
     library = Spinning(blocks_at=3, in_launch=True)  # an earlier bucket has had the same size
     with library.ring() as ring:
         started, _ = library.begin(ring, [3, 1, 3])
@@ -203,9 +241,67 @@ def test_a_launch_beside_the_script_is_not_disturbed_and_its_round_ends_without_
             assert not wait_for(started.values(), 5 * LIMIT_S).not_done
         assert [report.accused for report in failures(ring, started)] == [(1,), (1,)]
         assert library.launching == {0, 2} <= set(library.aborted_by)
-        assert not library.asked_in_launch
         library.over.set()
         hung.result()
+
+
+def test_a_launch_goes_to_another_thread_only_if_it_connects_or_an_earlier_collective_runs():
+    library = Spinning()
+    with library.ring(PATIENCE_S) as ring:
+        started, events = library.begin(ring, [1, 1, 1])
+        until(lambda: library.started == [1, 1, 1])
+        events[0] += [None, None]
+        until(lambda: (0, 3) in library.launched_by)
+        complete(events)
+        assert not failures(ring, started)
+    assert [library.launched_by[0, number] == "ft-sums-call" for number in (1, 2, 3)] == [True, False, True]
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("is_new", [False, True], ids=["beside the script", "in a new group"])
+def test_a_member_is_spared_for_longer_than_one_timeout(is_new):
+    library = Spinning()
+    with library.ring(2 * LIMIT_S) as ring:
+        if is_new:
+            started, events = library.begin(ring, [BUCKETS, 0, BUCKETS])
+        else:
+            assert not failures(ring, library.begin(ring, [BUCKETS] * 3)[0])
+            started, events = library.begin(ring, [3, 1, 3])
+            until(lambda: library.started[1] == BUCKETS + 1)
+        until(lambda: library.started[0] > library.started[1])
+        time.sleep(1.4 * 2 * LIMIT_S)
+        complete(events)
+        assert not failures(ring, started) and not library.aborted_by
+
+
+@pytest.mark.real_time
+def test_a_silent_network_times_out_while_all_launches_are_held():
+    library = Spinning(blocks_at=3, in_launch=True)
+    library.is_silent = True
+    with library.ring() as ring:
+        started, _ = library.begin(ring, [3, 3, 3])
+        until(lambda: library.launching == {0, 1, 2})
+        with unless_starved():
+            assert wait_for(started.values(), 5 * LIMIT_S, FIRST_COMPLETED).done
+        library.over.set()
+        reports = failures(ring, started)
+        assert any("timed out" in one.reason for one in reports) and not any(one.accused for one in reports)
+
+
+@pytest.mark.real_time
+def test_a_launch_that_is_held_by_long_work_is_spared_and_at_first_not_disturbed():
+    library = Spinning(blocks_at=3, in_launch=True)
+    library.is_silent = True
+    with library.ring(2 * LIMIT_S) as ring:
+        started, events = library.begin(ring, [3, 3, 3])
+        until(lambda: library.launching == {0, 1, 2})
+        library.is_silent = False
+        time.sleep(LIMIT_S / 2)
+        assert not library.asked_in_launch
+        time.sleep(4 * LIMIT_S)
+        library.freed.set()
+        complete(events)
+        assert not failures(ring, started) and not library.aborted_by
 
 
 @pytest.mark.real_time
@@ -218,10 +314,10 @@ def test_a_member_whose_device_still_computes_is_spared():
         began_s = time.monotonic()
         for bucket in (1, 2):
             event = SimpleNamespace(
-                query=lambda due_s=began_s + bucket * 0.6 * LIMIT_S: time.monotonic() > due_s
+                query=lambda due_s=began_s + bucket * 1.1 * LIMIT_S: time.monotonic() > due_s
             )
             events[0].append(event), events[2].append(event)
-        time.sleep(1.7 * LIMIT_S)
+        time.sleep(2.9 * LIMIT_S)
         library.freed.set()
         complete(events)
         with unless_starved():  # the limit expires if this thread wakes late by half of it
@@ -239,17 +335,21 @@ def test_a_network_error_after_a_long_forward_pass_accuses_nobody():
         assert [report.accused for report in failures(ring, started)] == [()] * 3
 
 
-def test_a_ring_with_a_member_of_0_10_sums_after_the_backward_pass(monkeypatch):
-    def started(self, *arguments, plain=Rendezvous.started):
-        announced.add(self._me.replica)
-        if self._me.replica != 1:
-            plain(self, *arguments)
+@pytest.mark.parametrize("cause", ["a member of 0.10", "a slow store"])
+def test_a_ring_that_cannot_share_its_counts_sums_after_the_backward_pass(monkeypatch, cause):
+    def lowest_offer(self, *arguments, plain=Rendezvous.lowest_offer):
+        asked.add(self._me.replica)
+        if cause == "a slow store":
+            raise failure(ErrorClass.PEER_LOST, "timed out", (0,))
+        return plain(self, *arguments)
 
-    library, announced = Spinning(), set()
-    monkeypatch.setattr(Rendezvous, "started", started)
+    library, asked = Spinning(), set()
+    monkeypatch.setattr(Rendezvous, "lowest_offer", lowest_offer)
+    if cause == "a member of 0.10":
+        monkeypatch.setattr(Rendezvous, "offer", lambda *_: None)
     with library.ring(PATIENCE_S) as ring:
         futures, events = library.begin(ring, [3, BUCKETS, 3])
-        until(lambda: len(announced) == 3 and library.started[1] == BUCKETS)
+        until(lambda: asked == {0, 2} and library.started[1] == BUCKETS)
         assert library.started == [0, BUCKETS, 0]
         complete(events)
         assert not failures(ring, futures)

@@ -4,7 +4,8 @@ Note [A collective that waits on the GPU]
 NCCL's kernel runs until all members have come. ``torch.cuda.synchronize()``, ``cudaFree`` and the loading of
 a kernel wait for it, so the script may never reach its last bucket. The thread that sums can be stuck too:
 torch holds its allocator's lock during ``cudaFree``, and the driver may block all calls. So the deadline
-belongs to a thread that allocates nothing, and that calls CUDA only after the driver has answered.
+belongs to a thread that allocates nothing, and that calls CUDA only after the driver has answered. That
+thread needs the GIL, which ``torch.accelerator.empty_cache`` keeps while it waits.
 """
 
 from __future__ import annotations
@@ -35,8 +36,10 @@ GRACE_S: Final = 0.2  # for the thread that sums to leave NCCL and abort by itse
 class Works:
     """Counts the collectives of a round. One thread starts them, and any may check them off.
 
-    started:  how many have been started, including one whose call has not returned
-    moved_s:  when one last started or finished
+    started:     how many have been started, including one whose call has not returned
+    moved_s:     when one last started or finished
+    connects:    whether the call for the newest may wait for the other members, to connect
+    is_patient:  whether a member that is late gets extra time
     """
 
     def __init__(self) -> None:
@@ -44,20 +47,26 @@ class Works:
         self.started = 0
         self.finished = 0
         self.moved_s = time.monotonic()
+        self.connects = False
+        self.is_patient = False
         self._launching = threading.Lock()
 
-    def start(self, begin: Callable[[], Any]) -> None:
+    def start(self, begin: Callable[[], Any], connects: bool) -> None:
         """Add the collective whose work handle ``begin`` returns."""
+        self.connects = connects
         self.started += 1  # the call can block after it has launched the kernel
         self.moved_s = time.monotonic()
         with self._launching:
             self._handles.append(begin())
 
-    def check_off_between_launches(self) -> bool:
-        """Do ``check_off`` from another thread, or return False during a launch. torch would then keep NCCL's
-        "in progress" as the communicator's state for good, and so miss later errors (!)."""
+    def check_off_beside_launches(self, held_s: float) -> bool:
+        """Do ``check_off`` from another thread, or return False during a launch. torch could then keep NCCL's
+        "in progress" as the communicator's state for good, and later errors would show only as timeouts.
+
+        That is the smaller loss once a launch has been held for ``held_s``, perhaps by an earlier collective.
+        """
         if not self._launching.acquire(blocking=False):
-            return False
+            return not self.connects and time.monotonic() - self.moved_s > held_s and self.check_off()
         try:
             return self.check_off()
         finally:
@@ -89,7 +98,7 @@ def may_await_body(wanted: Summing, works: Works, rendezvous: Rendezvous) -> boo
 class Watchdog:
     """Fails the ``with`` block in which ``works`` sum ``wanted``, if for ``limit_s`` a collective waits and
     nothing else happens: none starts or ends, and the device completes no gradient. It waits on while
-    ``may_await_body``.
+    ``may_await_body``. If ``works.is_patient``, a member that is late gets ``extra_s`` more.
 
     The block must poll ``given_up``. If it does not end soon after that is true, ``abort`` is called.
     """
@@ -102,6 +111,7 @@ class Watchdog:
         *,
         device: torch.device,
         limit_s: float,
+        extra_s: float,
         abort: Callable[[], object],
     ) -> None:
         self._wanted = wanted
@@ -109,6 +119,7 @@ class Watchdog:
         self._rendezvous = rendezvous
         self._set_up = thread_setup(device)
         self._limit_s = limit_s
+        self._extra_s = extra_s
         self._abort = abort
         self._computed = 0  # the leading buckets whose gradients the device has completed
         self._report: ErrorReport | None = None
@@ -144,7 +155,7 @@ class Watchdog:
         wanted, works = self._wanted, self._works
         started = finished = published = 0  # at the last look
         progress = (0, 0, 0)
-        has_ended_pass = False
+        has_ended_pass = is_extended = False
         deadline = Deadline(self._limit_s, time.monotonic())
         while not self._has_ended.wait(min(LOOK_S, self._limit_s / MIN_LOOKS)):
             if works.finished < works.started:
@@ -167,12 +178,20 @@ class Watchdog:
                 or not is_waiting
                 or (is_overdue and may_await_body(wanted, works, self._rendezvous))
             ):
-                deadline = Deadline(self._limit_s, time.monotonic())
+                deadline, is_extended = Deadline(self._limit_s, time.monotonic()), False
+            elif is_overdue and not is_extended and self._spares_a_member(finished):
+                deadline, is_extended = Deadline(self._extra_s, time.monotonic()), True
             elif is_overdue:
                 # A blocked driver or a slow connection is no fault, unless some member is missing.
                 self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up, finished)
                 if is_running:
                     raise failure(ErrorClass.PEER_LOST, f"all-reduce: timed out after {self._limit_s:g} s")
+
+    def _spares_a_member(self, finished: int) -> bool:
+        wanted = self._wanted
+        return self._works.is_patient and self._rendezvous.has_late_member(
+            wanted.round, wanted.members, wanted.given_up, finished
+        )
 
     def _ask_device(self) -> bool:
         """Update the counts, unless the driver is blocked. Return whether a collective is known to run."""
@@ -181,4 +200,4 @@ class Watchdog:
         self._set_up()
         while is_there(self._wanted, self._computed):
             self._computed += 1
-        return self._works.check_off_between_launches()
+        return self._works.check_off_beside_launches(self._limit_s / 2)

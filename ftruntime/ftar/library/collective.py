@@ -11,7 +11,6 @@ It could complete a barrier in the same way. Since all have the result, no crash
 
 from __future__ import annotations
 
-import contextlib
 import os
 import threading
 import time
@@ -26,13 +25,14 @@ import torch.distributed as dist
 from ftruntime.ftar.device.cuda_driver import await_driver, ignore_graph_captures
 from ftruntime.ftar.device.flags import EXACT_BYTES
 from ftruntime.ftar.device.stream import synchronize_stream, thread_setup
-from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, is_there, one_line, rest
+from ftruntime.ftar.waiting import Failure, as_they_come, check_given_up, failure, one_line, rest
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import Summing
 
 from ._bfloat16 import front_half, round_into, widen
 from ._blocking_calls import Abandoned, BlockingCalls
+from ._early_buckets import EarlyBuckets
 from ._revoke import revoke
 from ._watchdog import Watchdog, Works, may_await_body
 from .rendezvous import GROUPS, Rendezvous
@@ -41,6 +41,9 @@ Group: TypeAlias = Any  # a process group of torch
 _c10d: Any = dist  # which groups it has depends on the build of torch
 DTYPES: Final = {"float32": torch.float32, "bfloat16": torch.bfloat16, "float16": torch.float16}
 CONNECT_FACTOR: Final = 3  # making a communicator may take this many timeouts; a rank ends after four
+# A late member gets this share of ``patience`` on top. FTAR gives it a whole one, but a hang must cost no
+# more than there, and a new communicator takes seconds.
+EXTRA_SHARE: Final = 0.75
 CONNECT_VARIABLE: Final = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
 
 
@@ -192,6 +195,7 @@ class Collective:
         self._busy = False
         self._lengths: set[int] = set()  # in bytes, of the tensors that the group has summed
         self._targets: list[torch.Tensor] = []  # where the present round is summed
+        self._early = 0  # how many buckets the latest backward pass has given, of those that gave any
         self._made: Round = 0  # the round in which the group was made
         self._met: tuple[Round, tuple[MemberId, ...]] = (0, (me,))
         self.made = 0  # the number of groups created so far
@@ -247,7 +251,13 @@ class Collective:
         try:
             if self._library.aborts:
                 watchdog = Watchdog(
-                    wanted, works, self._rendezvous, device=device, limit_s=self._timeout_s, abort=self._abort
+                    wanted,
+                    works,
+                    self._rendezvous,
+                    device=device,
+                    limit_s=self._timeout_s,
+                    extra_s=EXTRA_SHARE * self._patience,
+                    abort=self._abort,
                 )
                 with watchdog:
                     self._run(wanted._replace(given_up=watchdog.given_up), works)
@@ -266,15 +276,20 @@ class Collective:
     def _run(self, wanted: Summing, works: Works) -> None:
         """Start a collective for each bucket, and wait for all of them."""
         runs_beside_script = self._library.aborts and self._overlaps
+        early_buckets = EarlyBuckets(wanted, self._rendezvous, self._early or len(wanted.sums))
         for bucket in self._buckets(wanted):
             values = self._addend(wanted, bucket, alone=False)
-            if runs_beside_script and bucket == 0:
-                self._await_backward_passes(wanted)
-            elif runs_beside_script:  # or the GPU would idle for that after the last one
-                self._check_off(works, wanted.given_up)
+            connects = self._may_connect(values)
+            is_in_body = runs_beside_script and wanted.ready < len(wanted.sums)
+            works.is_patient |= is_in_body or connects
+            may_be_held = False
+            if runs_beside_script:
+                early_buckets.wait_for(bucket)
+                # Checking off here also spares the GPU from idling for that after the last one.
+                may_be_held = self._check_off(works, wanted.given_up) and is_in_body
             check_given_up(wanted.given_up)  # the watchdog may have aborted the group
-            may_be_held = runs_beside_script and wanted.ready < len(wanted.sums)
-            works.start(partial(self._sum, values, wanted.given_up, may_be_held))
+            works.start(partial(self._sum, values, wanted.given_up, may_be_held), connects)
+        self._early = wanted.early() or self._early
         self._rendezvous.submitted(wanted.round, wanted.members, wanted.given_up)
         idle, finished = 0, works.finished
         while self._check_off(works, wanted.given_up):
@@ -283,23 +298,6 @@ class Collective:
     def _buckets(self, wanted: Summing) -> Iterable[int]:
         """Return the buckets: with ``overlaps`` each as soon as it is ready, or else once all are."""
         return as_they_come(wanted) if self._overlaps else list(as_they_come(wanted))
-
-    def _await_backward_passes(self, wanted: Summing) -> None:
-        """Wait until each member has its first gradient, or this one has its last.
-
-        So no kernel waits beside the script for a member that is still loading data or hangs in its forward
-        pass. That matters for calls that wait for the GPU with the GIL, as ``torch.accelerator.empty_cache``
-        does, because the watchdog cannot run then. See Note [A collective that waits on the GPU].
-        """
-        idle = 0
-        with contextlib.suppress(Failure):  # a store may be slow, and other errors come again
-            self._rendezvous.started(wanted.round, wanted.members, 0, wanted.given_up)
-            while not (
-                is_there(wanted, len(wanted.sums) - 1)
-                or wanted.given_up()
-                or self._rendezvous.all_have_gradients(wanted.round, wanted.members, wanted.given_up)
-            ):
-                idle = rest(idle)
 
     def _check_off(self, works: Works, given_up: Callable[[], bool]) -> bool:
         """Return whether one of ``works`` still runs. Raises Failure if one has failed, or is given up."""
@@ -371,13 +369,13 @@ class Collective:
         NCCL chooses an algorithm by the size, and connects each at its first use. torch waits for that in
         this call, but holds no lock. So the abort keeps an abandoned call from writing ``tensor`` (!).
 
-        The call ``may_be_held`` by a script that waits for the GPU, until the group is aborted. torch before
-        2.16 may then poll the aborted communicator until its timeout, so that call too can be abandoned.
+        The call ``may_be_held`` by a script that waits for an earlier collective, until the group is aborted.
+        torch before 2.16 may then poll the aborted communicator until its timeout, so that call too can be
+        abandoned.
         """
         self._busy = True
         group = self._group
-        may_connect = self._library.aborts and tensor.nbytes not in self._lengths
-        may_outlast = may_connect or (may_be_held and not self._must_revoke)
+        may_outlast = self._may_connect(tensor) or (may_be_held and not self._must_revoke)
         self._lengths.add(tensor.nbytes)
         set_up = thread_setup(tensor.device)
         has_returned = threading.Event()
@@ -398,6 +396,9 @@ class Collective:
             raise
         except RuntimeError as error:
             raise failure(ErrorClass.PEER_LOST, f"all-reduce: {one_line(error)}") from None
+
+    def _may_connect(self, tensor: torch.Tensor) -> bool:
+        return self._library.aborts and tensor.nbytes not in self._lengths
 
     @property
     def _must_revoke(self) -> bool:

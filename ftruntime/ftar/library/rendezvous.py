@@ -9,9 +9,8 @@ Each member writes a second key once it has given all its gradients to the libra
 out, a missing second key identifies a member whose training hangs. A third key says that the member has
 all sums.
 
-Where collectives start during the backward pass, a healthy member may itself be held up by one. So a fourth
-key exists once a member has its first gradient, and holds how many it has started while it waits for one.
-Members may start different numbers in that pass. A fifth key holds this number, if the rest takes a while.
+Where collectives start during the backward pass, three more keys hold counts: how many a member offers to
+start in that pass, how many it has started if the rest takes a while, and how many while it waits for one.
 """
 
 from __future__ import annotations
@@ -126,15 +125,26 @@ class Rendezvous:
         self, round: Round, members: tuple[MemberId, ...], count: int, given_up: Callable[[], bool]
     ) -> None:
         """Record that this member waits for one of the ``count`` collectives that it has started. With 0, it
-        has its first gradient, and waits for none."""
+        waits for none."""
         self._ask(members[0], lambda store: store.set(f"{round}/started/{self._me}", str(count)), given_up)
 
-    def all_have_gradients(
-        self, round: Round, members: tuple[MemberId, ...], given_up: Callable[[], bool]
-    ) -> bool:
-        """Return whether all members have called ``started``. Those of version 0.10 never do."""
-        keys = [f"{round}/started/{member}" for member in members]
-        return self._ask(members[0], lambda store: store.check(keys), given_up)
+    def offer(
+        self, round: Round, members: tuple[MemberId, ...], count: int, given_up: Callable[[], bool]
+    ) -> None:
+        """Record that this member expects to start ``count`` collectives soon."""
+        self._ask(members[0], lambda store: store.set(f"{round}/offer/{self._me}", str(count)), given_up)
+
+    def lowest_offer(
+        self, round: Round, members: tuple[MemberId, ...], count: int, given_up: Callable[[], bool]
+    ) -> int:
+        """Do ``offer``, and return the lowest of all, or 0 if one is missing. Version 0.10 makes none."""
+        keys = [f"{round}/offer/{member}" for member in members]
+
+        def exchange(store: Store) -> int:
+            store.set(f"{round}/offer/{self._me}", str(count))
+            return min(map(int, store.multi_get(keys))) if store.check(keys) else 0
+
+        return self._ask(members[0], exchange, given_up)
 
     def ended_pass(
         self, round: Round, members: tuple[MemberId, ...], count: int, given_up: Callable[[], bool]
@@ -153,6 +163,16 @@ class Rendezvous:
 
         return self._ask(members[0], look, given_up)
 
+    def has_late_member(
+        self, round: Round, members: tuple[MemberId, ...], given_up: Callable[[], bool], finished: int
+    ) -> bool:
+        """Return whether ``accuse_late`` would blame a member."""
+
+        def look(store: Store) -> bool:
+            return not all(store.check([key]) for key in self._due(store, round, members, finished).values())
+
+        return self._ask(members[0], look, given_up)
+
     def accuse_late(
         self,
         round: Round,
@@ -164,15 +184,22 @@ class Rendezvous:
         spares those that are known to have started more than the ``finished`` ones."""
 
         def accuse(store: Store) -> None:
-            def waits_too(member: MemberId) -> bool:
-                key = f"{round}/started/{member}"
-                return store.check([key]) and int(store.get(key)) > finished
-
-            others = (member for member in members if member != self._me and not waits_too(member))
-            keys = {member: f"{round}/submitted/{member}" for member in others}
+            keys = self._due(store, round, members, finished)
             _accuse_absent(store, keys, "did not finish computing gradients")
 
         self._ask(members[0], accuse, given_up)
+
+    def _due(
+        self, store: Store, round: Round, members: tuple[MemberId, ...], finished: int
+    ) -> dict[MemberId, str]:
+        """Return the key of ``submitted`` for each other member that does not wait for a collective."""
+
+        def waits_too(member: MemberId) -> bool:
+            key = f"{round}/started/{member}"
+            return store.check([key]) and int(store.get(key)) > finished
+
+        others = (member for member in members if member != self._me and not waits_too(member))
+        return {member: f"{round}/submitted/{member}" for member in others}
 
     def confirm(
         self, round: Round, members: tuple[MemberId, ...], patience: float, given_up: Callable[[], bool]
