@@ -15,7 +15,7 @@ import re
 import shlex
 import shutil
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -36,11 +36,12 @@ class EarlierWeights(FileWatch):
     """Keeps the weights from before ``started_unix_s``, and the files that belong to them. ``folder`` is the
     dry run's."""
 
-    def __init__(self, folder: Path, started_unix_s: float) -> None:
+    def __init__(self, folder: Path, started_unix_s: float, has_stepped: Callable[[], bool]) -> None:
         super().__init__()
         self._folder = folder.resolve()
         self._home = Path.cwd()
         self._started_unix_s = started_unix_s
+        self._has_stepped = has_stepped
         self._kept: dict[int, KeptFiles] = {}  # by process, since a fork must not use its parent's names
         self._had_weights = functools.cache(self._holds_weights)  # asked before the first is deleted
 
@@ -92,7 +93,13 @@ class EarlierWeights(FileWatch):
             return True
         if not is_beside_weights or GROWING.search(path.name):
             return False
-        return path.parent != self._home or bool(DESCRIBES_WEIGHTS.search(path.name))
+        return path.parent != self._home or bool(DESCRIBES_WEIGHTS.search(path.name)) or self._renews_cache()
+
+    def _renews_cache(self) -> bool:
+        """Return whether the script has replaced tensors in the working folder before its first step. A file
+        that follows may say that they are up to date, which would be false once they are put back."""
+        kept = self._kept.get(os.getpid())
+        return bool(kept and not self._has_stepped() and any(one.parent == self._home for one in kept.copies))
 
     def _holds_weights(self, folder: Path) -> bool:
         """Return whether an earlier file or folder in ``folder`` is named like weights."""

@@ -64,9 +64,9 @@ def test_a_crash_test_on_mock_gpus_changes_no_file(folder):
 def watch(folder, tmp_path, monkeypatch):
     """Return a function that begins a dry run's watch, without hooks, and returns it with its folder."""
 
-    def begin(name):
+    def begin(name, has_stepped=True):
         (tmp_path / name).mkdir()
-        return EarlierWeights(tmp_path / name, started_unix_s=4e9), tmp_path / name
+        return EarlierWeights(tmp_path / name, 4e9, lambda: has_stepped), tmp_path / name
 
     monkeypatch.chdir(folder)
     return begin
@@ -86,6 +86,20 @@ def test_two_dry_runs_side_by_side_end_with_the_trained_weights(watch, order):
     for _, run in runs[::order]:
         put_back(run)
     assert Path("last.pt").read_bytes() == content("last.pt") and not left_behind()
+
+
+@pytest.mark.parametrize(
+    ("has_stepped", "tensors", "is_renewed"),
+    [(False, ["base.pt"], False), (True, ["base.pt"], True), (False, [], True)],
+)
+def test_a_cache_is_put_back_with_the_file_that_says_it_is_up_to_date(
+    watch, has_stepped, tensors, is_renewed
+):
+    weights, run = watch("run", has_stepped)
+    for name in (*tensors, "result.json"):
+        overwrite(weights, name)
+    put_back(run)
+    assert Path("result.json").read_text() == ("placeholders" if is_renewed else "result.json")
 
 
 def test_weights_are_copied_where_they_cannot_be_linked_and_a_full_disk_stops_the_script(watch, monkeypatch):
