@@ -102,6 +102,8 @@ class Coverage:
         self._kinds = {kind for family in families_for(course.shape, list(kinds)) for kind in family}
         self._taken: set[Hashable] = set()
         self._examples = self._rejections = 0
+        self._took_last = False
+        self._early_rejections = EARLY_REJECTIONS
 
     def takes(self, choices: Hashable, draw: Callable[[Course], Faults]) -> bool:
         """Return whether the faults that ``draw`` gives are to run. Hypothesis demands the same answer for
@@ -112,7 +114,8 @@ class Coverage:
             self._taken.add(choices)
             self._situations -= aims
             self._kinds -= kinds
-        return choices in self._taken
+        self._took_last = choices in self._taken
+        return self._took_last
 
     def _wants(self, aims: set[Situation], kinds: set[str]) -> bool:
         is_early = self._examples < EARLY_EXAMPLES
@@ -120,7 +123,7 @@ class Coverage:
             return True
         if Situation.LONG_OUTAGE in aims:  # a second one would only take time
             return False
-        if is_early and self._rejections >= EARLY_REJECTIONS:
+        if is_early and self._rejections >= self._early_rejections:
             return True
         return not self._situations and not self._kinds.isdisjoint(kinds)
 
@@ -128,6 +131,8 @@ class Coverage:
         """Count an example that has run, or that the strategy or the test has rejected."""
         self._examples += has_run
         self._rejections += not has_run
+        if self._took_last and not has_run:  # the test rejects examples too, and may need all 50
+            self._early_rejections = 0
         if self._rejections >= MOST_REJECTIONS:
             (self._situations or self._kinds).clear()
         if self._rejections >= MOST_REJECTIONS or (has_run and self._examples >= EARLY_EXAMPLES):
