@@ -143,8 +143,17 @@ def spread_out(drawn: Sequence[Any], shape: JobShape, until: int) -> tuple[AnyFa
     """Move the faults of ``draw_faults``, so that the first has a long recovery, and those in recoveries wait
     for the fault before them. Return None if the job might then need more than the script's ``until`` steps:
     a script may fail beyond its end."""
+    if shape.replicas == 1:
+        return _spread(drawn, shape, until, 0)
+    # A loss before the first pass saves a step, but does not test the point that was drawn.
+    early = [replace(drawn[0], step=0, point=STEP_POINTS[0]), *drawn[1:]]
+    return _spread(drawn, shape, until, RECOVERED_STEP) or _spread(early, shape, until, RECOVERED_STEP - 1)
+
+
+def _spread(drawn: Sequence[Any], shape: JobShape, until: int, recovered: int) -> tuple[AnyFault, ...] | None:
+    """The replica that is lost first trains again in the step ``recovered``."""
     faults: list[Any] = []
-    recovered = needed = RECOVERED_STEP if shape.replicas > 1 else 0
+    needed = recovered
     for fault in drawn:
         # The last replay goes on while the next step begins.
         step = max(1 + STEPS_APART * len(faults), recovered + (kind_of(fault) in ENDS_THE_JOB))

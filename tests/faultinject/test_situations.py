@@ -265,6 +265,22 @@ def test_a_search_within_limits_gets_all_of_its_examples(limits):
     assert max(fault.step for fault in faults) <= limits.get("max_step", 5)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_test_may_reject_forty_schedules_itself(seed):
+    """Hypothesis fails a test after 50 early rejections, among which it counts those of the strategy."""
+    calls = []
+
+    @hypothesis.seed(seed)
+    @settings(max_examples=11, deadline=None, database=None, derandomize=False)
+    @given(run_schedules(SHAPE))
+    def search(schedule):
+        calls.append(schedule)
+        hypothesis.assume(not 3 < len(calls) <= 43)
+
+    search()
+    assert len(calls) == 51
+
+
 @pytest.mark.parametrize("limits", [{"max_faults": 0}, {"max_step": -1}])
 def test_limits_that_leave_no_fault_are_refused(limits):
     with pytest.raises(ScheduleError, match=next(iter(limits))):
@@ -277,7 +293,7 @@ def test_random_faults_of_starts_and_recoveries_spread_over_a_long_run():
         assert max(fault.step for fault in faults if fault.point in points) > 300
 
 
-@pytest.mark.parametrize(("count", "seed", "needed"), [(1, 2, 6), (2, 0, 8), (2, 4, 9)])
+@pytest.mark.parametrize(("count", "seed", "needed"), [(1, 2, 5), (2, 0, 7), (2, 4, 8), (2, 10, 14)])
 def test_random_faults_are_spread_out_only_if_the_script_has_room(count, seed, needed):
     shape = JobShape(replicas=2, ranks_per_replica=1)
     drawn = draw_faults(count, seed, shape)

@@ -3,12 +3,13 @@
 from pathlib import Path
 from random import Random
 
+import msgspec
 import pytest
 
 from faultinject import JobShape, Schedule
 from faultinject._aims import aim_at
 from faultinject._drawn import assumed_course
-from faultinject._situations import Situation
+from faultinject._situations import Course, Situation
 from faultinject.vocabulary import Crash, JobKilled
 
 EXAMPLE = Path(__file__).parents[2] / "examples/at_scale.py"
@@ -38,11 +39,24 @@ def test_random_faults_have_one_long_recovery(dry_run):
     assert Situation.TWO_LOST.words in line and Situation.LONG_RECOVERY.words not in line
 
 
-@pytest.mark.parametrize(("steps", "count", "seed"), [(8, 2, 4), (5, 1, 2)])
-def test_random_faults_stay_within_a_short_script(dry_run, tmp_path, steps, count, seed):
+@pytest.mark.parametrize(("steps", "count", "seed", "long"), [(8, 2, 4, 1), (5, 1, 2, 1), (4, 1, 2, 0)])
+def test_random_faults_stay_within_a_short_script(dry_run, tmp_path, steps, count, seed, long):
     (script := tmp_path / "short.py").write_text(SHORT)
     summary = dry_run([script, steps], Schedule(job=PAIR), mock_gpu="h100:1", random_faults=count, seed=seed)
-    assert summary["check"]["situations"][Situation.LONG_RECOVERY] == 0
+    assert summary["check"]["situations"][Situation.LONG_RECOVERY] == long
+
+
+def test_two_lost_replicas_and_a_long_outage_are_recognised(dry_run, tmp_path):
+    def check(situation, course):
+        schedule = Schedule(job=course.shape, faults=aim_at(situation, course, Random(0)))
+        return dry_run([script, 8], schedule, mock_gpu="h100:1")["check"]
+
+    (script := tmp_path / "short.py").write_text(SHORT)
+    lost = check(Situation.TWO_LOST, assumed_course(JobShape(replicas=3, ranks_per_replica=1), 6))
+    # The outage must outlast the timeouts, which a dry run stretches.
+    cut_off = check(Situation.LONG_OUTAGE, msgspec.convert(lost["course"], Course))
+    for name, counts in ((Situation.TWO_LOST, [1, 0]), (Situation.LONG_OUTAGE, [0, 1])):
+        assert [each["situations"][name] for each in (lost, cut_off)] == counts
 
 
 def test_a_drawn_kill_in_a_save_spares_a_script_that_never_saves(dry_run, tmp_path):
