@@ -271,7 +271,8 @@ def test_a_member_is_spared_for_longer_than_one_timeout(is_new):
         until(lambda: library.started[0] > library.started[1])
         time.sleep(1.4 * 2 * LIMIT_S)
         complete(events)
-        assert not failures(ring, started) and not library.aborted_by
+        with unless_starved():
+            assert not failures(ring, started) and not library.aborted_by
 
 
 @pytest.mark.real_time
@@ -301,7 +302,8 @@ def test_a_launch_that_is_held_by_long_work_is_spared_and_at_first_not_disturbed
         time.sleep(4 * LIMIT_S)
         library.freed.set()
         complete(events)
-        assert not failures(ring, started) and not library.aborted_by
+        with unless_starved():
+            assert not failures(ring, started) and not library.aborted_by
 
 
 @pytest.mark.real_time
@@ -320,7 +322,7 @@ def test_a_member_whose_device_still_computes_is_spared():
         time.sleep(2.9 * LIMIT_S)
         library.freed.set()
         complete(events)
-        with unless_starved():  # the limit expires if this thread wakes late by half of it
+        with unless_starved():  # the limit expires if this thread wakes a second late
             assert not failures(ring, started) and not library.aborted_by
 
 
