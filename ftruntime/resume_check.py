@@ -4,7 +4,7 @@
     -----------------------------------------------------------------  ---------------------------------
     the optimizer's own count is higher than at the first start        has resumed
     its weights are in a file that it has read, and wrote in training  has resumed
-    it has read what ``--resume`` names, and has a count or a weight   has resumed
+    it has read what ``--resume`` names, and has a state or a weight   has resumed
     anything else, unless rank 0 has resumed                           has begun anew
 
 One that has begun anew trains on, and is stopped only when it is about to replace or delete a checkpoint of
@@ -183,8 +183,12 @@ class ResumeCheck(FileWatch):
             self._counter.note(loaded_at=loaded_at)
             has_resumed = True
         if not has_resumed and self._given and any(map(self._given.knows, self._read)):
-            # A second optimizer may have a low count, and may train new layers too.
-            has_resumed = bool(count or _written_at(optimizer, read, any))
+            # A second optimizer may have a low count, and may train new layers too. One without a count has
+            # no state before its first step, unless it has loaded that.
+            has_state = count is None and any(
+                isinstance(one, dict) and one for one in optimizer.state.values()
+            )
+            has_resumed = bool(count or has_state or _written_at(optimizer, read, any))
         if not (self._is_guarding and earlier.has_stepped) or self._agree(has_resumed):
             self.remove()
             return

@@ -57,7 +57,8 @@ class File:
             return -1
         with contextlib.suppress(OSError), self.path.open("rb") as file:  # NFS then looks at it anew
             size = os.fstat(file.fileno()).st_size
-            if newest.whole.size in (size, -1) and not is_cut_off(self.path):
+            is_marker = size == newest.whole.size == 0  # such as _SUCCESS
+            if is_marker or (newest.whole.size in (size, -1) and not is_cut_off(self.path)):
                 return size
         return -1
 

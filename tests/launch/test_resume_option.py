@@ -7,6 +7,7 @@ import pickle
 import shutil
 import signal
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
@@ -22,7 +23,9 @@ from ftruntime.launch._resume import RECORDS, begin_launch, next_arguments
 from ftruntime.launch.command import launch
 from ftruntime.launch.rules.plain_script import PlainScript
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.resume_check import ResumeCheck
 from ftruntime.script_saves import _saves
+from ftruntime.script_saves._recorder import read_resumed
 from tests.processes import Processes, free_port_pair
 
 
@@ -256,6 +259,46 @@ def test_a_file_that_the_script_saves_at_its_own_pace_is_no_part_of_the_checkpoi
             script.step()
 
     assert life(save, 2, False, "{folder}").startswith("/")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("text", "named"), [("{folder}", "step-20"), ("{step}", "20")])
+def test_an_empty_file_that_marks_a_checkpoint_as_complete_is_no_damage(life, text, named):
+    def save(script, is_torn):
+        in_parts(script, is_torn)
+        Path(f"step-{script.steps}/_SUCCESS").touch()
+        script.step()
+
+    assert life(save, 2, False, text) == named
+    os.truncate("step-20/optimizer.pt", 0)
+    assert life(save, 0, False, text) == named.replace("2", "1")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loads", [True, False])
+def test_a_loaded_optimizer_without_a_count_shows_that_a_requeued_script_has_resumed(life, tmp_path, loads):
+    def save(script, is_torn):
+        optimizer = torch.optim.SGD(script.model.parameters(), momentum=0.9)
+        optimizer.step()
+        torch.save({"model": script.model.state_dict(), "optimizer": optimizer.state_dict()}, "last.pt")
+
+    def requeued():
+        os.environ.update(RANK="0", WORLD_SIZE="1")
+        ResumeCheck(rule.earlier(0.0), step_count.StepCounter(), read_resumed(Path("run", RECORDS))).start()
+        script, state = Script(0), torch.load("last.pt")
+        script.optimizer = torch.optim.SGD(script.model.parameters(), momentum=0.9)
+        if loads:  # a schedule-free optimizer saves other weights than it trains
+            script.model.load_state_dict({name: 0.9 * one for name, one in state["model"].items()})
+            script.optimizer.load_state_dict(state["optimizer"])
+        script.step()
+        in_place(script, False)
+
+    assert life(save, 2, False, "{file}") == "last.pt"
+    next_arguments("{file}", (), tmp_path / "run", rule := PlainScript(True, False))
+    time.sleep(0.02)  # a tick of the clock that stamps files
+    process = multiprocessing.get_context("fork").Process(target=requeued)
+    process.start(), process.join(120)
+    assert (process.exitcode, torch.load("last.pt").get("step")) == ((0, 1) if loads else (1, None))
 
 
 @pytest.mark.slow
