@@ -75,6 +75,14 @@ def test_drop_last_that_leaves_no_batch_is_refused(two_ranks):
         job_of(Example(Habits(ranks=2, batch=4, groups=(6,), drop_last=True)), None)
 
 
+def test_a_stored_job_whose_drop_last_leaves_no_batch_in_an_epoch_continues(two_ranks):
+    example = Example(Habits(ranks=2, batch=4, groups=(6,), drop_last=True), replicas=1)
+    first = job_of(example, None, OLD_STATE).run(1)
+    stored = continuing(first)
+    second = job_of(example, None, stored["state"], **stored["config"]).run()
+    assert Counter(rows_of(first.trained + second.trained)) == dict.fromkeys(range(6), 4)
+
+
 class ByBatches:
     """Pads 50 rows to a batch for each rank, and deals out batches. Its order is the same for any ranks."""
 

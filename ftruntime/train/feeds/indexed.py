@@ -86,7 +86,8 @@ class IndexedFeed(Feed):
             raise ConfigError(f"the data ({type(loader.dataset).__name__}) has no samples: give at least one")
         self.state = FeedState("block", "order", "total")
         if self._shares is not None and isinstance(self._order, ReplayedOrder) and self._order.whole:
-            self.state.needed = frozenset(KEYS)
+            # If drop_last leaves no whole batch, a stored job can go on only with batches that span epochs.
+            self.state.needed = frozenset(KEYS if self._order.places else ())
         self._prefetcher: Prefetcher | None = None
         self._span: tuple[int, int] | None = None  # the samples that were last needed
         self._epoch: int | None = None  # of the last step
