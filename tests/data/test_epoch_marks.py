@@ -8,7 +8,7 @@ from itertools import chain, pairwise
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Subset
 
 from ftruntime.protocol.config import Origin
 from ftruntime.train.feeds._epoch_marks import hash_of
@@ -269,6 +269,38 @@ def test_a_dataset_that_the_sampler_changes_follows_the_epochs_through_a_restart
     with closing(FedJob(make, 1, 1, 10, tmp_path, epochs=4)) as job:
         restart_and_step(job.run(9))
         assert job.run().values() == [epoch for epoch in range(4) for _ in ROWS]
+
+
+class Images:
+    size, epoch = 128, 0
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __getitem__(self, index):
+        return self.size
+
+
+class Resizes(ByEpoch):
+    """It tells the dataset of each epoch, and enlarges the images once, at the epoch ``at``."""
+
+    def __init__(self, subset, at):
+        self.subset, self.at = subset, at
+
+    def set_epoch(self, epoch):
+        self.subset.dataset.epoch = epoch
+        if epoch == self.at:
+            self.subset.dataset.size = 224
+
+
+@pytest.mark.parametrize(("at", "size"), [(3, 224), (99, 128)])
+def test_a_restart_skips_no_epoch_that_has_changed_the_dataset_for_good(at, size, tmp_path):
+    def make():
+        return DataLoader(subset := Subset(Images(), ROWS), 10, sampler=Resizes(subset, at))
+
+    job = FedJob(make, 1, 1, 10, tmp_path).run(50)
+    listings = listings_of(lambda: restart_and_step(job))
+    assert job.values()[-20:] == [size] * 20 and (listings <= 4) == (at == 99)
 
 
 @pytest.mark.parametrize("indices", [np.arange(600), torch.arange(600)], ids=["numpy", "torch"])

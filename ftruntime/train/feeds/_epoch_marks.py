@@ -2,7 +2,7 @@
 
 A restart lists the marked epoch directly, on a new copy of the sampler. It goes on from there only if that
 gives the stored order, and leaves the sampler in the stored state. The order alone would not show a counter
-that changes only later epochs.
+that changes only later epochs, nor that an earlier epoch has changed the dataset for good.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from __future__ import annotations
 import math
 import pickle
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
-from types import FunctionType, SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -23,6 +24,7 @@ from .bookmarks import Bookmark, Bookmarks
 from .content import fingerprint
 
 _DEPTH: Final = 4  # of samplers within samplers, which may refer to each other
+_DATASET_DEPTH: Final = 2  # of objects within a dataset, as in ``subset.dataset.transform.size``
 _PLAIN: Final = frozenset({int, float, str, type(None)})
 
 
@@ -67,6 +69,17 @@ def attribute_hashes(sampler: Any, dataset: Any, depth: int = _DEPTH) -> dict[st
             found |= {f"{name}.{inner_name}": digest for inner_name, digest in inner.items()}
         else:
             found[name] = hash_of(value, dataset)
+    return found
+
+
+def attributes_in(owner: Any, depth: int = _DATASET_DEPTH) -> dict[str, Any]:
+    """Return the attributes of ``owner``, and of the objects in these, by their dotted names."""
+    found: dict[str, Any] = {}
+    with suppress(AttributeError):
+        for name, value in list(object.__getattribute__(owner, "__dict__").items()):
+            found[name] = value
+            if depth and not isinstance(value, ModuleType):
+                found |= {f"{name}.{inner}": one for inner, one in attributes_in(value, depth - 1).items()}
     return found
 
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from ftruntime.protocol.errors import ConfigError
 
-from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of, with_plain_indices
+from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, attributes_in, hash_of, with_plain_indices
 from ._progress import Progress
 from ._sampler_shares import AllShares, batches_of, has_length, set_epoch, with_shares
 from ._whole_batches import WholeBatches
@@ -105,6 +105,9 @@ class ReplayedOrder:
         self.of_batches = of_batches
         self.whole = whole
         self._layout: WholeBatches | None = None
+        self._replaced: dict[
+            str, Any
+        ] = {}  # the first values of the dataset's attributes that listing has set
         if not has_length(own):
             raise self._refusal("has no length")
         self._unused = self._copy(sampler)  # the script may go on to call its own sampler's set_epoch
@@ -243,7 +246,9 @@ class ReplayedOrder:
             order = hash_of(epoch.places, self._dataset)
         except Exception:  # pickling may raise anything, and a restart then lists the earlier epochs
             return None
-        return EpochMark(epoch.number, epoch.start, fingerprint([order, changed]))
+        held = attributes_in(self._dataset)
+        assigned = sorted(name for name, first in self._replaced.items() if held.get(name) is not first)
+        return EpochMark(epoch.number, epoch.start, fingerprint([order, changed, *assigned]))
 
     @cached_property
     def _unused_hashes(self) -> dict[str, str]:
@@ -260,11 +265,17 @@ class ReplayedOrder:
         """Return what the sampler yields in the cursor's epoch, or of ``AllShares`` its microbatches."""
         sampler = cursor.sampler
         self.dataset_epoch.number = cursor.epoch
+        before = attributes_in(self._dataset)
         set_epoch(sampler, cursor.epoch)
         with seeded(self.seed, cursor.epoch):
             if isinstance(sampler, AllShares):
-                return sampler.microbatches()
-            return [list(map(int, item)) if self.of_batches else item for item in sampler]
+                listing = sampler.microbatches()
+            else:
+                listing = [list(map(int, item)) if self.of_batches else item for item in sampler]
+        for name, value in attributes_in(self._dataset).items():
+            if value is not before.get(name):
+                self._replaced.setdefault(name, before.get(name))
+        return listing
 
     def _advance(self, cursor: _Cursor, listing: list[Any]) -> _Epoch:
         """Move ``cursor`` past the epoch that has ``listing``, and return that epoch."""
