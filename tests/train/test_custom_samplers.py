@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import time
 from functools import partial
 
 import pytest
@@ -79,6 +80,42 @@ def test_more_epochs_are_counted_from_the_present_one(tmp_path):
         run_job(partial(main, epochs), 1, tmp_path / "run", replicas=1)
     rows, listed = torch.load(tmp_path / "result")
     assert rows == 2 * list(range(8)) and set(listed) == {0, 29, 30, 31}
+
+
+class Counting:
+    """Carries state, and notes each of its listings in ``file``."""
+
+    def __init__(self, file):
+        self.file, self.passes = file, 0
+
+    def __len__(self):
+        return 4
+
+    def __iter__(self):
+        self.passes += 1
+        with self.file.open("a") as file:
+            print(self.passes, file=file)
+        return iter(range(4))
+
+
+@pytest.mark.slow
+def test_a_restart_that_rolls_back_lists_the_earlier_epochs_once(tmp_path):
+    def main():
+        life, model = os.environ["FTHSDP_LIFE"], torch.nn.Linear(1, 1)
+        loader = DataLoader(range(4), 4, sampler=Counting(tmp_path / f"listed-{life}"))
+        for step in Trainer(model, torch.optim.SGD(model.parameters()), loader, save_every=20).steps(36):
+            if (step.number, life) == (21, "1"):
+                (tmp_path / "repeats").touch()
+            if (step.number, life) == (35, "0"):
+                while not any(tmp_path.glob("run/checkpoints/*/step-20-*/recorded.json")):
+                    time.sleep(0.05)
+                os.kill(os.getpid(), signal.SIGKILL)
+            for x in step:
+                step.backward(model(x[:, None].float()).mean())
+
+    assert run_job(main, 1, tmp_path / "run", replicas=1) == 1
+    assert (tmp_path / "repeats").exists()
+    assert (tmp_path / "listed-1").read_text().split().count("10") == 1
 
 
 class Configured(Growing):

@@ -24,6 +24,8 @@ from ftruntime.limits import hang_seconds
 from ftruntime.observe import inform
 from ftruntime.protocol.events import Reading
 from ftruntime.protocol.head import Head
+from ftruntime.protocol.ledger import Ledger
+from ftruntime.protocol.plan import beginning
 from ftruntime.train.feeds.indexed import IndexedFeed
 from ftruntime.train.feeds.iterated import IteratedFeed
 from ftruntime.train.model.replica_collectives import largest, of_first_rank
@@ -81,11 +83,21 @@ class Seeker:
             time.sleep(0.01)
         last_s, gains = math.inf, True
         with self._paused_if_slow():
-            while ledger := of_first_rank(head.plan.base.ledger if gains and (head := self._head()) else ()):
+            while ledger := of_first_rank(
+                self._next_ledger(head) if gains and (head := self._head()) else ()
+            ):
                 began_s = time.monotonic()
                 self._run(self._feed.seek(self._feed.own_ranges(ledger), ledger), is_optional=True)
                 took_s = time.monotonic() - began_s
                 last_s, gains = took_s, SLICE_S < took_s < last_s
+
+    def _next_ledger(self, head: Head) -> Ledger:
+        """A job whose replicas have all restarted will roll back, and a sampler that has gone past that place
+        may have to list all earlier epochs again."""
+        trained = head.end.contributors
+        if self._feed.has_one_reader and trained and not any(map(head.current, trained)):
+            return (head.checkpoints[-1] if head.checkpoints else beginning(self._driver.config)).ledger
+        return head.plan.base.ledger
 
     def _head(self) -> Head | None:
         """Return the job's head at the leader, unless the job has finished."""
