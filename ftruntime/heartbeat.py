@@ -46,7 +46,8 @@ class Condition(enum.IntEnum):
 
 
 class RankError(msgspec.Struct, frozen=True):
-    """An error that a rank has raised at the Unix ``time``, and the ``status`` with which it would exit."""
+    """An error that a rank has raised at the Unix ``time``, and the ``status`` with which it would exit.
+    ``round_s`` is its ``timeouts.round``, or 0 if it has no Trainer."""
 
     record: FailureRecord
     status: int
@@ -59,7 +60,7 @@ class Cleanup(msgspec.Struct, frozen=True):
     """Describes the ranks that have left their loop, or have failed, and have not exited.
 
     error:  the earliest of their errors
-    waits:  all of them only wait, for other ranks or for threads (``train/membership/_exit_watch.py``)
+    waits:  all of them only wait, for other ranks or for threads (``launch/ranks/_exit_watch.py``)
     """
 
     error: RankError | None = None

@@ -29,7 +29,7 @@ SLOT: Final = struct.Struct("qqqddq?????I")
 CLOCK_REALTIME_COARSE: Final = 5
 STATE_MAKER: Final = "torch.distributed.checkpoint.state_dict"  # steps on zeros before it loads a state
 # A collective fails at the same line whichever peer has died, and gloo has no class of exception for that.
-LOST_PEER: Final = re.compile(r"\b(gloo|nccl|Dist\w*Error)\b", re.IGNORECASE)
+LOST_PEER: Final = re.compile(r"\b(gloo|nccl|Dist\w*Error|pair closure)\b", re.IGNORECASE)
 
 
 class StepCount(NamedTuple):

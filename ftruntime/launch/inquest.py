@@ -24,6 +24,7 @@ from ftruntime.heartbeat import RankError
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.ids import Position, Replica
+from ftruntime.step_count import LOST_PEER
 
 from .ranks.processes import Hosts, rank_of
 from .rules.blame import Charge, RankEnd, charge, describe_exit
@@ -59,6 +60,16 @@ class Inquest:
         """Take ``error`` for the evidence that its rank would have left, until the life is charged."""
         self._blocked[replica] = error
 
+    def have_timed_out(self, replica: Replica, failed: Statuses, error: RankError) -> bool:
+        """Whether the ranks that ``failed`` have only given up a collective, after another ``error``."""
+
+        def has_timed_out(position: Position) -> bool:
+            line = self._printed_error(replica, position)
+            is_of_library = failed[position] > 0 and LOST_PEER.search(line) is not None
+            return (is_of_library or failed[position] == -signal.SIGABRT) and not is_gpu_error(line)
+
+        return not LOST_PEER.search(error.record.message) and all(map(has_timed_out, failed))
+
     def _error(self, replica: Replica, position: Position) -> str:
         error = self._blocked.get(replica)
         is_blocked = error is not None and error.position == position
@@ -68,6 +79,8 @@ class Inquest:
         record, error = self._stored_failure(replica, position), self._blocked.get(replica)
         if error is None or (record is not None and record.kind != HANG):
             return record
+        if not error.round_s and error.record.kind != BROKEN_GPU:
+            return None  # as after its exit, since no step is known without a Trainer
         return error.record if error.position == position else None  # the others have waited for that rank
 
     def host_of(self, replica: Replica, position: Position) -> str:
@@ -144,7 +157,8 @@ class Inquest:
             )
             for position in ranks
         }
-        self._blocked.pop(replica, None)
+        if (error := self._blocked.pop(replica, None)) and not _was_held_up(error, ends):
+            ends = {position: end._replace(start=None) for position, end in ends.items()}
         self.found_quit = any(end.record and end.record.kind == DEBUGGER_QUIT for end in ends.values())
         positions = {rank_of(position): position for position in ends}  # failure records name ranks
         found = charge(
@@ -161,6 +175,14 @@ class Inquest:
         if not (found.positions or failed) and len(self._hosts.nodes_of(replica)) == 1:
             return Charge(tuple(ends), "hang", found.reason)  # the launcher has ended it on its only host
         return found
+
+
+def _was_held_up(error: RankError, ends: Mapping[Position, RankEnd]) -> bool:
+    """Whether the rank with ``error`` may have waited in a collective for one that hangs by itself, as in
+    ``except FileNotFoundError: barrier()`` while another rank downloads."""
+    own = ends[error.position].start if error.position in ends else None
+    has_waited = bool(own and own.collective) or LOST_PEER.search(error.record.message) is not None
+    return has_waited and any(end.start is not None and not end.start.waits for end in ends.values())
 
 
 def _how(status: int) -> Ended:

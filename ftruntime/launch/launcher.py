@@ -440,8 +440,7 @@ class Launcher:
         exited."""
         failed = {p: status for p, x in replica.processes.items() if (status := x.poll())}
         if failed and replica.state is ProcessState.RUNNING:
-            # At the full limit, a rank's watchdog ends it with that status.
-            if set(failed.values()) != {AGAIN} or not self._fail_for_error(replica):
+            if not (self._have_only_waited(replica, failed) and self._fail_for_error(replica)):
                 replica.failed = failed
                 self._fail(replica, self._diagnose(replica))
         if all(process.poll() is not None for process in replica.processes.values()):
@@ -450,6 +449,15 @@ class Launcher:
             if end is not None and replica.state is ProcessState.RUNNING:
                 self._fail(replica, end)
             self._leave(replica)
+
+    def _have_only_waited(self, replica: _Replica, failed: dict[Position, int]) -> bool:
+        """Whether a time limit has ended the ``failed`` ranks, while one with an error could not exit."""
+        if (error := replica.status.life.blocked_exit.error) is None:
+            return False
+        if set(failed.values()) == {AGAIN}:  # at the full limit, a rank's watchdog ends it with that status
+            return error.status != AGAIN
+        number = replica.number
+        return not self.incarnation(number) and self._inquest.have_timed_out(number, failed, error)
 
     def _diagnose(self, replica: _Replica) -> LifeEnd:
         """Log the crashes of the replica's ranks, and return a ``LifeEnd`` that says why it failed."""
@@ -475,8 +483,8 @@ class Launcher:
             return False
         self._inquest.cannot_exit(replica.number, error)
         replica.failed = {error.position: error.status}
-        end = self._diagnose(replica)
-        why = f"; {overdue.reason}" if overdue and overdue.code is FailureCause.EXCEPTION else ""
+        end = self._diagnose(replica)._replace(limit=overdue.limit if overdue else None)
+        why = f"; {overdue.reason}" if overdue else ""
         say_error(f"replica {replica.number} failed: {end.reason}{why}")
         self._fail(replica, end)
         return True

@@ -37,6 +37,7 @@ _LAST_TASKS: Final = (
     ("concurrent.futures.process", "_python_exit"),
     ("ftruntime.train.job", "_exiting"),
 )
+_CLIENTS: Final = ("subprocess", "http.client", "httpcore._sync.http11")  # urllib3 and httpx use the last two
 _DEBUGGERS: Final = ("pdb", "pdbpp", "ipdb", "IPython", "pudb")
 CHECKPOINT_GROUP: Final = "fthsdp_checkpoints"  # the description of that process group
 SYNCHRONIZES: Final = re.compile(r"synchronize\w*\(|\.(item|tolist)\(")
@@ -163,10 +164,24 @@ def exit_wait(frame: FrameType | None) -> tuple[ExitWait | None, bool]:
         if place in _LAST_TASKS:
             break
         if module in COMMUNICATION or place in _JOINS:
-            # The frame is marked, since a reference would keep its tensors alive and its id may be reused.
-            is_new, caller.f_trace_lines = caller.f_trace_lines, False
-            return ExitWait.RANKS if module in COMMUNICATION else ExitWait.THREADS, is_new
+            return ExitWait.RANKS if module in COMMUNICATION else ExitWait.THREADS, _is_new(caller)
     return None, False
+
+
+@_without_collection()
+def awaits_answer(frame: FrameType) -> tuple[bool, bool]:
+    """Return whether the thread of ``frame`` waits for a program that it has started or for an HTTP server,
+    and whether this function sees that call first."""
+    calls = [
+        caller for caller, _ in traceback.walk_stack(frame) if caller.f_globals.get("__name__") in _CLIENTS
+    ]
+    return (True, _is_new(calls[-1])) if calls else (False, False)
+
+
+def _is_new(frame: FrameType) -> bool:
+    """The frame is marked, since a reference would keep its tensors alive and its id may be reused."""
+    is_new, frame.f_trace_lines = frame.f_trace_lines, False
+    return is_new
 
 
 def handled_error(thread: int) -> BaseException | None:

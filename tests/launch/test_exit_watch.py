@@ -8,17 +8,18 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, HANG, FailureRecord
-from ftruntime.heartbeat import RankError, Slot
+from ftruntime.heartbeat import Cleanup, RankError, Slot
 from ftruntime.launch.inquest import Inquest
-from ftruntime.launch.ranks import traffic
+from ftruntime.launch.ranks import _exit_watch, traffic
 from ftruntime.launch.ranks.families import WORKING_BYTES_PER_S, WORKING_SHARE
-from ftruntime.train.membership import _exit_watch
+from ftruntime.step_count import StepCount, step_counter
 
 LIBRARY = {"__name__": "torch.distributed.distributed_c10d"}
 exec("def barrier(meanwhile):\n    return meanwhile()", LIBRARY)
@@ -169,11 +170,166 @@ def test_an_error_stays_while_others_follow_from_it(rank):
     assert rank.error == "first"
 
 
+@contextlib.contextmanager
+def thread_in(module, rank=None):
+    """Start a thread that is no daemon, and yield a function that lets it begin its next call of ``module``.
+    With ``rank``, the thread is older than the end of that rank's loop."""
+    library = {"__name__": module}
+    exec("def run(meanwhile):\n    return meanwhile()", library)
+    orders, entered = queue.SimpleQueue(), queue.SimpleQueue()
+
+    def serve():
+        while library["run"](lambda: entered.put(None) or orders.get()):
+            pass
+
+    if rank is not None:
+        rank.watch.in_loop(shows_its_end=True)
+    threading.Thread(target=serve).start()
+    try:
+        entered.get()
+        if rank is not None:
+            rank.watch.left_loop()
+        yield lambda: (orders.put(True), entered.get())
+    finally:
+        orders.put(False)
+
+
+def waits_after_an_error(rank, before=lambda: None):
+    rank.catch(lambda: barrier(lambda: rank.tick(10, before)))
+    assert rank.error == "first"
+    return rank.slot.read_cleanup()[2].waits
+
+
+@pytest.mark.parametrize(
+    ("module", "polls", "waits"),
+    [
+        ("queue", False, True),
+        ("subprocess", False, False),
+        ("http.client", False, False),
+        ("subprocess", True, True),
+    ],
+    ids=["idle", "awaits a program", "awaits a server", "a monitor"],
+)
+def test_an_old_thread_keeps_the_full_limit_only_while_it_awaits_one_answer(rank, module, polls, waits):
+    with thread_in(module, rank) as call_again:
+        assert waits_after_an_error(rank, lambda: polls and call_again()) == waits
+
+
+@pytest.mark.parametrize(("hang_s", "waits"), [("600", False), ("5", True)])
+def test_a_thread_of_the_handler_keeps_the_full_limit(rank, monkeypatch, hang_s, waits):
+    monkeypatch.setenv("FTHSDP_HANG_SECONDS", hang_s)
+    with thread_in("queue"):
+        assert waits_after_an_error(rank) == waits
+
+
+def test_a_daemon_a_timer_or_an_idle_pool_of_the_handler_does_not(rank):
+    timer = threading.Timer(600, int)
+    with threads(1), ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
+        timer.start()
+        stack.callback(timer.cancel)
+        worker = pool.submit(threading.get_ident).result()
+        while sys._current_frames()[worker].f_code.co_name != "_worker":
+            time.sleep(0.001)
+        assert waits_after_an_error(rank)
+
+
+@pytest.fixture
+def plain(monkeypatch):
+    rank = Rank()
+    monkeypatch.setattr(Slot, "own", lambda: rank.slot)
+    rank.watch._is_watching = True
+    rank.watch.start()
+    return rank
+
+
+def shown_in_handler(rank, error, before=lambda: None, wait=barrier):
+    try:
+        raise error
+    except BaseException:
+        before()
+        wait(lambda: rank.tick(3))
+        return rank.slot.read_cleanup()
+
+
+def test_without_a_trainer_an_error_is_shown_but_starts_no_clock(plain):
+    beat, advances, cleanup = shown_in_handler(plain, KeyError(1))
+    assert (beat, advances, cleanup.waits, cleanup.error.record.kind) == (0, 0, False, "KeyError")
+    plain.tick()
+    assert plain.slot.read_cleanup()[2] is None, "the script has gone on"
+    plain.watch.script_ended(SystemExit(3))
+    barrier(lambda: plain.tick(3))
+    beat, _, cleanup = plain.slot.read_cleanup()
+    assert (beat, cleanup.waits, cleanup.error.status) == (0, False, 3)
+
+
+@pytest.mark.parametrize("error", [StopIteration(), SystemExit(0)], ids=repr)
+def test_what_is_no_failure_is_not_shown(plain, error):
+    assert shown_in_handler(plain, error)[2] is None
+
+
+def test_the_error_of_a_handler_that_works_is_not_shown(plain):
+    assert shown_in_handler(plain, KeyError(), wait=lambda tick: tick())[2] is None
+
+
+def test_a_script_that_trains_in_its_handler_has_gone_on(plain, monkeypatch):
+    def train():
+        plain.tick()
+        monkeypatch.setattr(step_counter, "count", StepCount(step=step_counter.count.step + 1))
+
+    assert shown_in_handler(plain, FileNotFoundError(), train)[2] is None
+
+
+def test_a_trainer_that_is_made_in_a_handler_has_gone_on(plain):
+    def make_trainer():
+        plain.watch.open(describe)
+        plain.watch.before_loop()
+
+    assert shown_in_handler(plain, FileNotFoundError(), make_trainer)[2] == Cleanup(None, waits=True)
+
+
+@pytest.mark.parametrize("shows_its_end", [False, True])
+def test_a_handler_in_a_loop_is_shown_only_if_the_loop_may_have_ended_unseen(rank, shows_its_end):
+    rank.watch.in_loop(shows_its_end)
+    cleanup = shown_in_handler(rank, KeyError())[2]
+    assert (
+        cleanup is None
+        if shows_its_end
+        else (cleanup.error.record.kind, cleanup.waits) == ("KeyError", False)
+    )
+
+
+EXITS = """
+import sys, threading
+from ftruntime import launched_rank
+
+launched_rank.prepare_rank()
+launched_rank.script_end_hooks.append(lambda error: print(error.code, repr(error.__context__)))
+threading.Thread(target=sys.exit, args=[1]).start()
+try:
+    sys.exit(2)
+except SystemExit as error:
+    kept = error
+try:
+    sys.exit(3)
+except SystemExit:
+    pass
+try:
+    {}[0]
+except KeyError:
+    sys.exit(4)
+"""
+
+
+def test_a_new_interpreter_tells_only_of_the_exit_that_ends_its_script():
+    result = subprocess.run([sys.executable, "-c", EXITS], capture_output=True, text=True, timeout=120)
+    assert (result.returncode, result.stdout, result.stderr) == (4, "4 KeyError(0)\n", "")
+
+
 POOL = """
 import os, queue, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from ftruntime.heartbeat import VARIABLE, Slot
-from ftruntime.train.membership import _exit_watch
+from ftruntime.launch.ranks import _exit_watch
 from tests.launch.test_exit_watch import describe
 
 _exit_watch.TICK_S, _exit_watch.SCAN_SHARE = 0.02, 1e9

@@ -23,8 +23,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ftruntime.launch.hook import call_hook
-from ftruntime.launched_rank import prepare_rank, script_end_hooks
-from ftruntime.step_count import step_counter
+from ftruntime.launched_rank import prepare_rank, script_ended
 
 from .forks import serve_forks
 from .program import home_of, library_of, run_main
@@ -96,17 +95,14 @@ def main() -> None:
     os.environ.update(environment)
     _show_in_proc(shown, environment)
     importlib.invalidate_caches()
-    prepare_rank()
+    prepare_rank(is_fork=True)
     call_hook("enter", True)
     try:
         run_main(shown[1 + (shown[1] == "-u") :])  # ``command``, perhaps with the arguments of --resume
-    except BaseException as error:  # the exit handler of ``prepare_rank`` is not told of a SystemExit
-        step_counter.note_error(error)
-        for hook in script_end_hooks:
-            hook(error)
+    except BaseException as error:
+        script_ended(error)
         raise
-    for hook in script_end_hooks:
-        hook(None)
+    script_ended(None)
 
 
 def _import(statements: list[str], variables: frozenset[str]) -> Refusal | None:

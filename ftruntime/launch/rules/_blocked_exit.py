@@ -1,11 +1,12 @@
 """Decides when a replica is ended in which a rank has raised an error, and cannot exit. It does no I/O.
 
 Had that rank exited, the launcher would have killed the others. So those in their loop are not waited for.
-Each rank that has left its loop must *wait* (``train/membership/_exit_watch.py``), and none may advance, for
+Each rank that has left its loop must *wait* (``launch/ranks/_exit_watch.py``), and none may advance, for
 ``timeouts.round``. A rank that runs the script's own code, as in a handler that saves, holds the clock.
 
 The replica's failure is then the error, and uses up a retry. It is the error too if another rule ends the
-replica for taking too long, as that of the full limit does when a handler hangs.
+replica for taking too long, as that of the full limit does when a handler hangs, or that of
+``join_deadline.py`` for a script without a Trainer.
 """
 
 from __future__ import annotations

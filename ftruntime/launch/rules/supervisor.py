@@ -529,7 +529,8 @@ class Supervisor:
                 replica.policy.immediate = 0
         else:
             verdict = Verdict(cannot_start, ProcessState.AWAY)
-        may_save = script.is_plain and end.how is not Ended.HUNG and not script.count.starts_over
+        is_overdue = end.how is Ended.HUNG or end.limit is not None
+        may_save = script.is_plain and not (is_overdue or script.count.starts_over)
         replica.verdict = verdict._replace(grace_s=self._limits.notice_s if may_save else 0.0)
         return replica.verdict
 

@@ -16,6 +16,7 @@ import inspect
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from types import FrameType
 from typing import Any, Final
 
 import torch
@@ -64,9 +65,17 @@ def refuse_ddp(model: nn.Module) -> None:
 def is_at_break() -> bool:
     """Return whether a ``break`` or ``return`` is closing the calling generator. An exception closes it too,
     but not in an instruction that only drops the loop's iterator."""
-    frame = inspect.currentframe()
+    return _is_at(inspect.currentframe(), "POP_TOP", "POP_ITER")
+
+
+def is_at_for() -> bool:
+    """Return whether a ``for`` statement, and no call of ``next``, runs the calling generator."""
+    return _is_at(inspect.currentframe(), "FOR_ITER")
+
+
+def _is_at(frame: FrameType | None, *instructions: str) -> bool:
     while frame is not None and (frame := frame.f_back) is not None:
-        if dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER"):
+        if dis.opname[frame.f_code.co_code[frame.f_lasti]] in instructions:
             return True
         if not frame.f_code.co_flags & inspect.CO_GENERATOR:  # a progress bar may lie in between
             break

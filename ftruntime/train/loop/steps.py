@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator, Iterator
 
 from ftruntime.protocol.errors import ConfigError
 
-from .guards import is_at_break
+from .guards import is_at_break, is_at_for
 from .step import Step
 
 
@@ -17,6 +17,7 @@ class Steps(Iterator[Step]):
     progress bar, refers to it. So each ``for`` loop gets a private generator, which sets ``is_left`` when it
     is closed. ``attempts`` stays open, because the script may ask for more steps, as with ``islice``.
     ``note_break`` is told whether the latest loop is known to have been left without an exception.
+    An exception ``shows_its_end`` only to a loop that a ``for`` statement drives.
     """
 
     def __init__(
@@ -25,7 +26,7 @@ class Steps(Iterator[Step]):
         self._note_break = note_break
         self._attempts = attempts
         self._is_closed = False
-        self.is_left = self.in_for_loop = False
+        self.is_left = self.in_for_loop = self.shows_its_end = False
 
     def __next__(self) -> Step:
         if self._is_closed:
@@ -38,12 +39,12 @@ class Steps(Iterator[Step]):
         return next(self._attempts)
 
     def __iter__(self) -> Iterator[Step]:
-        self.in_for_loop = True
+        self.in_for_loop, self.shows_its_end = True, is_at_for()
         try:
             while (step := next(self, None)) is not None:
                 yield step
         except GeneratorExit:
-            self.is_left, self.in_for_loop = True, False
+            self.is_left, self.in_for_loop, self.shows_its_end = True, False, False
             self._note_break(is_at_break())
             raise
 

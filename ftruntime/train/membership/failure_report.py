@@ -28,14 +28,15 @@ from ftruntime.failure_record import (
     write_failure,
 )
 from ftruntime.heartbeat import RankError
+from ftruntime.launch.ranks._exit_watch import exit_watch, is_clean_exit
 from ftruntime.launched_rank import script_end_hooks
 from ftruntime.observe import echo, say, say_error
-from ftruntime.observe.activity import LIBRARY_FOLDERS
+from ftruntime.observe._error_lines import LIBRARIES as LIBRARIES
+from ftruntime.observe._error_lines import cause_and_status, line_of, line_of_script
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, write_rules
 
-from ._exit_watch import exit_watch
 from .script_inputs import _variables_of
 from .standalone import launched
 
@@ -45,7 +46,6 @@ _SHOWN: Final = "_fthsdp_is_shown"  # marks an error, since a reference to it wo
 _CLEAN_UP: Final = ("SWAP", "COPY", "POP_TOP", "STORE_FAST", "POP_EXCEPT", "CALL_INTRINSIC_1", "RERAISE")
 _LOOP_CODE: Final = "ftruntime.train."
 _CAUGHT_S: Final = 1.0  # a sweep catches its trials' errors, so a quicker save prints none of them
-LIBRARIES: Final = ("torch", "ftruntime", "fthsdp", "_fthsdp", "contextlib", "importlib", "runpy")
 
 
 class LayoutError(ConfigError):
@@ -86,6 +86,7 @@ class FailureReport:
         no restart."""
         self._round_s = round_s
         self._rank = rank
+        exit_watch.before_loop()
 
     def working(self, rank: str, work: Work) -> None:
         """Note the step and samples of ``work``, so that a failure in its body or update can name them."""
@@ -103,7 +104,7 @@ class FailureReport:
 
     def raised(self, error: BaseException | None, may_be_caught: bool) -> None:
         """Show the launcher ``error`` now, since the script's cleanup may keep this process from exiting."""
-        # Python hides a ``sys.exit`` that passes no handler.
+        # Python hides a ``raise SystemExit`` that passes no handler.
         if error is None and not (may_be_caught or exit_watch.has_ended):
             error = SystemExit("the script has exited within its loop")
         if isinstance(error, SystemExit):
@@ -113,16 +114,14 @@ class FailureReport:
             exit_watch.failed(error, has_ended=not may_be_caught)
 
     def _describe(self, error: BaseException) -> RankError:
-        status = self._status_of(error) if isinstance(error, ConfigError) else 1
-        if isinstance(error, SystemExit):
-            status = (error.code % 256 if isinstance(error.code, int) else 0) or 1
-            if isinstance(error.__context__, Exception):  # as in ``except Exception: sys.exit(1)``
-                error = error.__context__
-        record = FailureRecord(self._step or 0, type(error).__name__, _line_of(error), self._samples)
+        cause, status = cause_and_status(error)
+        if isinstance(error, ConfigError):
+            status = self._status_of(error)
+        record = FailureRecord(self._step or 0, type(cause).__name__, _line_of(cause), self._samples)
         return RankError(finished_record(record), status, time.time(), self._round_s)
 
     def _script_ended(self, error: BaseException | None) -> None:
-        if error is None or (isinstance(error, SystemExit) and not error.code):
+        if error is None or is_clean_exit(error):
             exit_watch.succeeded()
         else:
             self.raised(error, may_be_caught=False)
@@ -162,14 +161,14 @@ class FailureReport:
         self.before_exit(error)  # a progress bar may have kept the loop from noticing the exception
         text = _line_of(error)
         if isinstance(error, ConfigError) and self.shrink_rules is not None:
-            say_error(f"this replica cannot train shrunk: {error}{_line_of_script(trace)}")
+            say_error(f"this replica cannot train shrunk: {error}{line_of_script(trace)}")
             if isinstance(error, LayoutError):
                 raise SystemExit(BAD_INPUT)
             with contextlib.suppress(OSError):  # the launcher also gives up after two failed lives
                 write_rules(self.shrink_rules, ShrinkRules(refusal=str(error)))
             raise SystemExit(AGAIN)
         if isinstance(error, ConfigError):
-            echo(text + _line_of_script(trace))
+            echo(text + line_of_script(trace))
             if not sys.flags.inspect:
                 raise SystemExit(self._status_of(error))
             return
@@ -184,17 +183,14 @@ class FailureReport:
 
 
 def _line_of(error: BaseException) -> str:
-    kind = ConfigError if type(error) is MisfitError else type(error)  # the manual knows one
-    with contextlib.suppress(Exception):  # a broken ``__str__`` must not prevent the last save
-        return f"{kind.__name__}: {next(iter(str(error).splitlines()), '')}"
-    return kind.__name__
+    return line_of(error, ConfigError if type(error) is MisfitError else type(error))  # the manual knows one
 
 
 def _traceback_of(error: BaseException) -> str:
     """Format ``error`` as if it were uncaught, also with the callers that it has yet to reach."""
     raise_file_limit()  # the lines of source are read from files
     if isinstance(error, ConfigError):
-        return f"{ConfigError.__name__}: {error}{_line_of_script(error.__traceback__)}"
+        return f"{ConfigError.__name__}: {error}{line_of_script(error.__traceback__)}"
     report = traceback.TracebackException.from_exception(error)
     if error.__traceback__ is not None and (caller := error.__traceback__.tb_frame.f_back) is not None:
         report.stack[:0] = traceback.extract_stack(caller)
@@ -273,14 +269,3 @@ def final_refusals() -> Iterator[None]:
             FailureReport()
         vars(error)["is_final"] = True  # it keeps its class, whose name reports show
         raise
-
-
-def _line_of_script(trace: TracebackType | None) -> str:
-    """Return " (FILE, line N)" for the innermost frame of ``trace`` outside ``LIBRARIES``, or ""."""
-    found: dict[bool, str] = {}  # by whether the file is installed
-    for frame, line in traceback.walk_tb(trace):
-        if frame.f_globals.get("__name__", "").partition(".")[0] in LIBRARIES:
-            continue
-        file = frame.f_code.co_filename
-        found[file.startswith((*LIBRARY_FOLDERS, "<"))] = f" ({Path(file).name}, line {line})"
-    return found.get(False) or found.get(True, "")  # the script itself may be installed
