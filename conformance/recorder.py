@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import get_args
 
 import msgspec
 import pytest
 
+from .checker.guarantees import INVARIANTS
 from .explain import example
 from .options import given
 from .results import Backend, Check, Outcome, Results, verdict, versions
@@ -17,6 +18,7 @@ from .suite import DOES_NOT_APPLY, GUARANTEES, NOT_RUN, guarantee
 EXCUSES: dict[str, Outcome] = {NOT_RUN: "not run", DOES_NOT_APPLY: "does not apply"}
 
 OUTCOMES: dict[str, Outcome] = {"passed": "passed", "failed": "failed", "skipped": "not declared"}
+OTHER_INVARIANTS = "other invariants"
 NEVER_COVERED = "Several real hosts, object stores, large models, adapters of frameworks, and speed"
 
 
@@ -56,6 +58,16 @@ class Recorder:
         counted = _counted([check for check in checks if check.outcome not in ("passed", "does not apply")])
         absent = self._tests[name] - len(checks)
         return ", ".join(filter(None, [counted, f"{absent} deselected or not reached" if absent > 0 else ""]))
+
+    def _table(self) -> Iterator[str]:
+        """Yield the outcomes of each tested invariant, under the guarantee to which it belongs."""
+        groups = {name: group for group, names in INVARIANTS.items() for name in names}
+        rows: dict[str, list[str]] = {group: [] for group in (*INVARIANTS, OTHER_INVARIANTS)}
+        for number, name in GUARANTEES.items():
+            if checks := [check for check in self._checks.values() if check.guarantee == number]:
+                rows[groups.get(name, OTHER_INVARIANTS)].append(f"{number:3} {name:17} {_counted(checks)}")
+        for group, lines in rows.items():
+            yield from [group, *lines] if lines else ()
 
     def _verdicts(self) -> list[str]:
         """Return summary lines that say whether each back end is certified (only with --certified), and what
@@ -107,11 +119,7 @@ class Recorder:
         if not self._checks:
             return
         terminalreporter.section("conformance")
-        for number, name in GUARANTEES.items():
-            checks = [check for check in self._checks.values() if check.guarantee == number]
-            if checks:
-                terminalreporter.write_line(f"{number:3} {name:16} {_counted(checks)}")
-        for line in (verdicts := self._verdicts()):
+        for line in (*self._table(), *(verdicts := self._verdicts())):
             terminalreporter.write_line(line)
         if folder := given(self._config, "--conformance-report"):
             try:

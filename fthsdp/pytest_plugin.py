@@ -26,6 +26,7 @@ import pytest
 if TYPE_CHECKING:
     from conformance.scale.dry_run import DryRun
 
+    from .crashtest._whole_jobs import WholeJobs
     from .crashtest.fixture import CrashTester
 
 _LOADING: Final = threading.RLock()  # pytest-xdist reads each worker's reports on a thread of its own
@@ -98,6 +99,17 @@ def dry_run(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactor
     folder = tmp_path_factory.mktemp("dry-run")
     yield DryRun(folder, partial(_show_progress, pytestconfig))
     _add_summary(pytestconfig, "dry run", list(tally(folder)))
+
+
+@pytest.fixture(scope="session")
+def _whole_jobs(pytestconfig: pytest.Config, crashtest: CrashTester) -> Iterator[WholeJobs]:
+    """Run the conformance suite's whole jobs, which may not import the crash test themselves."""
+    from .crashtest._whole_jobs import WholeJobs
+
+    stops_early = bool(pytestconfig.getoption("maxfail"))
+    jobs = WholeJobs(crashtest.servers, partial(_show_progress, pytestconfig), stops_early)
+    yield jobs
+    _add_summary(pytestconfig, "whole jobs", list(jobs.summary()))
 
 
 @pytest.hookimpl(optionalhook=True)

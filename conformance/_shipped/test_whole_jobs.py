@@ -1,89 +1,102 @@
-"""The launcher, the store and the Trainer together, under drawn faults."""
+"""The launcher, the store and the Trainer together, under faults."""
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-import hypothesis
 import pytest
-from hypothesis import Phase
+from msgspec.structs import replace
 
+from conformance._campaign.jobs import JOBS
+from conformance._campaign.recipe import Recipe
 from conformance._shipped import machine
-from conformance.broken import hold
-from conformance.examples import example_settings
 from conformance.scale import ScaleConformance
 from conformance.simulator.suite import SimulatorConformance
 from conformance.suite import Conformance
-from faultinject import JobShape, Schedule
-from faultinject.strategies import run_schedules
-from faultinject.vocabulary import AllReplicasCrash, Crash
+from faultinject import JobShape
 
 SCRIPT: Final = Path(__file__).with_name("train.py")
-# Whatever is drawn, a replica catches up from two survivors, a survivor takes over the samples of two
-# replicas within a step, and the job restores a checkpoint.
-RECOVERIES: Final[tuple[Any, ...]] = (
-    Crash(rank=(1, 0), step=1, point="compute.bucket"),
-    Crash(rank=(0, 0), step=5, point="compute.launch"),
-    Crash(rank=(1, 0), step=5, point="compute.launch"),
-    AllReplicasCrash(step=9, point="compute.launch"),
-)
 
 
-class TestJobOnCpus(Conformance):
-    """Whole jobs on CPUs."""
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "job_name" in metafunc.fixturenames:
+        metafunc.parametrize("job_name", metafunc.cls.names())
+
+
+class WholeJobs(Conformance):
+    """Takes each of its ``JOBS`` through the hard situations, and compares it with the plain loop."""
 
     CAPABILITIES: ClassVar = {}
-    shape: ClassVar[JobShape] = JobShape(replicas=3, ranks_per_replica=2)
-    examples: ClassVar[int] = 3
-    uses_gpus: ClassVar[bool] = False
+    cluster: ClassVar[str] = "gpu"
+    ranks: ClassVar[tuple[int, ...]] = (1, 2)
+    mock_gpu: ClassVar[str] = ""
 
     @classmethod
-    def lacks(cls) -> str:
-        # Replicas can share a GPU, but the ranks of one cannot.
-        return machine.lacks_gpus(cls.shape.ranks_per_replica) if cls.uses_gpus else ""
+    def names(cls) -> list[str]:
+        return [name for name, job in JOBS.items() if job.cluster == cls.cluster and job.ranks in cls.ranks]
+
+    @classmethod
+    def recipe(cls, name: str) -> Recipe:
+        return JOBS[name]
 
     @pytest.mark.randomised
     @pytest.mark.timeout(0)  # each run ends itself if it stalls
     def test_g7_commits_catch_up_and_data_hold_under_drawn_faults(
-        self, crashtest: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+        self, job_name: str, _whole_jobs: Any, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        shutil.copy(SCRIPT, tmp_path)
-        if not self.uses_gpus:
+        if self.cluster != "gpu":
             monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-
-        @hypothesis.seed(self.seed)
-        @hypothesis.settings(example_settings(self.examples), phases=[Phase.explicit, Phase.generate])
-        @hypothesis.example(schedule=Schedule(job=self.shape, faults=RECOVERIES))
-        @hypothesis.given(schedule=run_schedules(self.shape))
-        def holds(schedule: Schedule) -> None:
-            report = crashtest(SCRIPT.name, faults=schedule, folder=tmp_path)
-            hold(report.on_cpu != self.uses_gpus, "the job runs on the devices under test", "it has not")
-
-        holds()
+            monkeypatch.delenv("FTHSDP_SUMS", raising=False)
+        # The first test runs the jobs of the later ones too, several at a time. A worker of pytest-xdist
+        # cannot know which of these it will get.
+        items: list[Any] = [] if hasattr(request.config, "workerinput") else request.session.items
+        later = [item.callspec.params["job_name"] for item in items if item.parent is request.node.parent]
+        jobs = {name: self.recipe(name) for name in (job_name, *later)}
+        _whole_jobs.check(job_name, jobs, self.seed, self.mock_gpu)
 
 
-class TestJobOnGpus(TestJobOnCpus):
+class TestJobOnCpus(WholeJobs):
+    """Whole jobs on CPUs."""
+
+    cluster = "local"
+
+
+class TestJobOnGpus(WholeJobs):
     """Whole jobs on GPUs."""
 
-    shape = JobShape(replicas=3, ranks_per_replica=1)
-    examples = 10
-    uses_gpus = True
+    ranks = (1,)
+
+    @classmethod
+    def lacks(cls) -> str:
+        return machine.lacks_gpus(*cls.ranks)  # replicas can share a GPU, but the ranks of one cannot
+
+    @classmethod
+    def recipe(cls, name: str) -> Recipe:
+        job = JOBS[name]
+        # NCCL refuses two members on one GPU.
+        return replace(job, sums="ring") if machine.lacks_gpus(job.replicas * job.ranks) else job
 
 
 class TestShardedJobOnGpus(TestJobOnGpus):
     """Whole jobs on GPUs, with sharded replicas."""
 
-    shape = JobShape(replicas=3, ranks_per_replica=2)
+    ranks = (2,)
+
+
+class TestJobOnMockGpus(WholeJobs):
+    """Whole jobs on mock GPUs."""
+
+    __test__ = bool(machine.lacks_gpus(2))
+    ranks = tuple(count for count in (1, 2) if machine.lacks_gpus(count))  # those that the host cannot run
+    mock_gpu = "h100:8"
 
 
 class TestDryRun(ScaleConformance):
     """Whole jobs of 96 ranks on mock GPUs."""
 
     shape = JobShape(replicas=3, ranks_per_replica=32)
-    examples = 2
+    examples = 1
 
     @classmethod
     def lacks(cls) -> str:

@@ -1,4 +1,4 @@
-"""The script of the whole jobs: a small model under FSDP2, on a GPU if there is one."""
+"""The script of the suite's dry run: a small model under FSDP2."""
 
 from typing import Any
 

@@ -15,6 +15,11 @@ NOT_EXERCISED: Final = "not exercised"
 NEVER_CHECKED: Final = "NEVER CHECKED"
 _HELD_SO_FAR: Final = f"{HELD} so far"  # a replica was still recovering at the end
 GAPS: Final = "unknown: the log has gaps"
+INVARIANTS: Final = {
+    "2PC consistency": ("agreement", "atomicity", "single_lineage", "gradient", "fencing"),
+    "catch-up convergence": ("convergence", "equality"),
+    "exactly-once data": ("exactly_once",),
+}
 Counts = Mapping[str, Mapping[str, int]]  # how often each invariant was "checked" and "violated"
 
 
@@ -78,17 +83,17 @@ def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[st
 
     return {
         "2PC consistency": judged(
-            ("agreement", "atomicity", "single_lineage", "gradient", "fencing"),
+            INVARIANTS["2PC consistency"],
             seen.commits,
             partial(_steps, seen),
         ),
         "catch-up convergence": judged(
-            ("convergence", "equality"),
+            INVARIANTS["catch-up convergence"],
             seen.recoveries,
             partial(_recoveries, counts, seen),
             _HELD_SO_FAR if seen.unreturned else HELD,
         ),
-        "exactly-once data": judged(("exactly_once",), seen.samples, partial(_samples, seen)),
+        "exactly-once data": judged(INVARIANTS["exactly-once data"], seen.samples, partial(_samples, seen)),
     }
 
 

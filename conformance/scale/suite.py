@@ -9,7 +9,7 @@ class TestMine(ScaleConformance):
 from __future__ import annotations
 
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import hypothesis
 import pytest
@@ -18,8 +18,14 @@ from conformance.examples import example_settings
 from conformance.suite import Conformance
 from faultinject import JobShape, Schedule
 from faultinject.strategies import run_schedules
+from faultinject.vocabulary import Crash
 
 from .dry_run import DryRun
+
+
+def _loss_of_a_replica(shape: JobShape) -> tuple[Any, ...]:
+    last = shape.replicas - 1, shape.ranks_per_replica - 1
+    return (Crash(rank=last, step=1, point="compute.bucket"),)
 
 
 class ScaleConformance(Conformance):
@@ -27,7 +33,7 @@ class ScaleConformance(Conformance):
     Trainer, and its arguments, that trains at least six steps.
 
     shape:     the job's replicas and ranks. With three, a fault leaves a ring and several donors
-    examples:  the number of runs
+    examples:  the number of runs with drawn faults. One more loses a replica, whatever is drawn
     """
 
     CAPABILITIES: ClassVar = {}
@@ -41,6 +47,7 @@ class ScaleConformance(Conformance):
 
         @hypothesis.seed(self.seed)
         @example_settings(self.examples)
+        @hypothesis.example(schedule=Schedule(job=self.shape, faults=_loss_of_a_replica(self.shape)))
         @hypothesis.given(schedule=run_schedules(self.shape))
         def holds(schedule: Schedule) -> None:
             dry_run(script, schedule, seed=self.seed)

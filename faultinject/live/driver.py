@@ -103,9 +103,15 @@ class StrikingDriver(PointedDriver):
 
     def has_slow_source(self, catcher: Catcher) -> bool:
         """Return whether the state transfer to ``catcher`` is to last several steps."""
-        slow = (fault for _, fault, age_s in self.injector.struck("donor_slow") if age_s < fault.duration)
-        replicas = {fault.rank[0] if fault.rank else fault.replica for fault in slow}
-        return any(donor.replica in replicas for donor in catcher.donors)
+        sources = {donor.replica for donor in catcher.donors}
+        slow = [
+            fault
+            for _, fault, age_s in self.injector.struck("donor_slow")
+            if age_s < fault.duration and (fault.rank[0] if fault.rank else fault.replica) in sources
+        ]
+        for fault in slow:  # also if this source then sends no range
+            self.injector.acted(fault)
+        return bool(slow)
 
     def _carry_out(self, effects: Sequence[f.Effect]) -> None:
         for effect in effects:

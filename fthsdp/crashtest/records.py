@@ -49,6 +49,7 @@ class ProbeSettings:
     warm_up:    the number of steps that the undisturbed job threw away before it began to train
     grouped:    optimizers that step once each count as one update, even with backward passes between them
     last_step:  the number of steps after which the undisturbed job ended by itself, or 0
+    awaits_returns: a Trainer trains two steps without a replica that has died, and then waits for its start
     """
 
     folder: str
@@ -65,6 +66,7 @@ class ProbeSettings:
     warm_up: int = 0
     grouped: bool = True
     last_step: int = 0
+    awaits_returns: bool = False
 
 
 class Summary(NamedTuple):

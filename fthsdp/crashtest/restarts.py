@@ -50,7 +50,8 @@ def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
     before the restart, and ``step`` is its first step after the restart.
     """
     so_far = run.submissions[: step.submission + 1]
-    if targets := [each.sent_back for each in so_far if each.sent_back is not None]:
+    targets = [each.sent_back for each in so_far if each.sent_back is not None]
+    if targets and step.number <= before.number:  # a submission that has lost nothing may precede the order
         return min(targets), f"it was sent back only to step {min(targets)}"
     between = so_far[before.submission :]
     was_asked = all(isinstance(fault, v.Notice | v.Order) for each in between for fault in each.struck)

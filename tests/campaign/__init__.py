@@ -1,5 +1,5 @@
 """The crash test's campaign on fthsdp's own runtime: ``python -m tests.campaign``.
 
-It draws whole training jobs (``recipe``), trains each with the shipped Trainer under faults (``train``), and
-compares every run with a plain one-process loop over the same samples (``plain``).
+It draws further recipes like those of the conformance suite (``conformance/_campaign``), also for other
+launchers and stores, and tests each under drawn faults.
 """

@@ -16,6 +16,7 @@ from typing import Any
 import click
 import msgspec
 
+from conformance._campaign.recipe import Recipe
 from faultinject import ScheduleError
 from fthsdp.crashtest.faults import Case, read_case
 from fthsdp.crashtest.report import Report
@@ -23,8 +24,8 @@ from fthsdp.crashtest.scheduler import Stopped
 from fthsdp.crashtest.servers import Servers
 
 from .cluster import available_clusters
-from .recipe import Recipe, draw_recipes
-from .trial import Trial
+from .draw import draw_recipes
+from .trial import DrawnTrial
 
 
 class Campaign:
@@ -36,7 +37,7 @@ class Campaign:
         self._seed = seed
         self._end_s = time.monotonic() + seconds
         self._shrinks = shrinks
-        self._running: set[Trial] = set()
+        self._running: set[DrawnTrial] = set()
         self._lock = threading.Lock()
         self.total = Report()
         self.kinds: Counter[str] = Counter()
@@ -49,9 +50,8 @@ class Campaign:
             contextlib.closing(Servers()) as servers,
             ThreadPoolExecutor(at_a_time) as threads,
         ):
-            (folder := Path(parent, "empty")).mkdir()
             trials = [
-                threads.submit(self._try, *each, folder, servers) for each in list(enumerate(drawn))[first:]
+                threads.submit(self._try, *each, parent, servers) for each in list(enumerate(drawn))[first:]
             ]
             try:
                 left_s = min(self._end_s - time.monotonic(), threading.TIMEOUT_MAX)
@@ -64,12 +64,13 @@ class Campaign:
             for future in done:
                 future.result()
 
-    def _try(self, number: int, recipe: Recipe, folder: Path, servers: Servers) -> None:
+    def _try(self, number: int, recipe: Recipe, parent: str, servers: Servers) -> None:
+        (folder := Path(parent, str(number))).mkdir()
         lines = [f"job {number}: {recipe.as_json()}"]
         with self._lock:
             if not self._end_s:
                 return
-            trial = Trial(recipe, folder, servers, lambda line: lines.append(f"  {line}"))
+            trial = DrawnTrial(recipe, folder, servers, lambda line: lines.append(f"  {line}"))
             self._running.add(trial)
         with contextlib.closing(trial), contextlib.suppress(Stopped):  # the cases that have ended count
             trial.run_trial(self._cases, self._seed + number, self._shrinks, self._only)

@@ -1,4 +1,9 @@
-"""Runs a drawn job on a cluster on loopback: with nodes, a TCPStore, an etcd or torchrun, or alone."""
+"""Runs a drawn job on a cluster on loopback.
+
+``nodes`` has a node for each rank, and ``spare`` one more. ``tcp`` and ``etcd`` are other stores,
+``torchrun`` is another launcher, and with ``none`` the script runs alone. With ``warm`` the launcher starts
+ranks in its own way, which costs an import of torch; otherwise they are forks of the test's server.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +21,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from conformance._campaign.recipe import INTERPRETED, Recipe
 from fthsdp.crashtest import services
 from fthsdp.crashtest.records import REPAIRED, probe_settings
 from fthsdp.crashtest.submission import run_as_shipped, run_observed, run_with_forked_ranks
 from ftruntime.launch.command import launch as launch_command
 from tests.processes import free_port
 
-from .recipe import CLUSTERS, INTERPRETED, Recipe
+from .draw import CLUSTERS
 
 LOOPBACK: Final = "127.0.0.1"
 START_S: Final = 60.0

@@ -5,16 +5,18 @@ import shutil
 
 import pytest
 
+from conformance._campaign.recipe import CHOICES, Recipe
 from fthsdp.crashtest.faults import read_case
 from fthsdp.crashtest.findings import Aspect
-from tests.campaign.recipe import CHOICES, Recipe, draw_recipes
-from tests.campaign.trial import Trial
+from tests.campaign.draw import draw_recipes
+from tests.campaign.trial import DrawnTrial
 
 
 def test_every_choice_is_drawn_and_a_longer_campaign_begins_alike():
-    recipes = draw_recipes(50, 0)
+    recipes = draw_recipes(80, 0)
     for name, values in CHOICES.items():
-        assert {getattr(recipe, name) for recipe in recipes} == set(values)
+        drawn = {word for recipe in recipes for word in recipe.words(name)}
+        assert drawn == set(values) - {"augmented", "shares", "brief_swap"}  # these need the suite's faults
     assert draw_recipes(5, 0) == recipes[:5] != draw_recipes(5, 1)
 
 
@@ -23,7 +25,7 @@ def trial_of(crashtest, tmp_path):
     (tmp_path / "empty").mkdir()
     with contextlib.ExitStack() as stack:
         yield lambda recipe: stack.enter_context(
-            contextlib.closing(Trial(recipe, tmp_path / "empty", crashtest.servers, print))
+            contextlib.closing(DrawnTrial(recipe, tmp_path / "empty", crashtest.servers, print))
         )
 
 
@@ -31,7 +33,18 @@ def trial_of(crashtest, tmp_path):
 @pytest.mark.parametrize(
     ("seed", "recipe"),
     [
-        (2, Recipe(model="balanced", optimizer="sgd", data="epochs", habit="average", accumulation=2)),
+        (
+            2,
+            Recipe(
+                model="balanced",
+                optimizer="sgd",
+                data="shuffled",
+                epochs=2,
+                samples=53,
+                habit="average",
+                accumulation=2,
+            ),
+        ),
         (0, Recipe(data="sharded", layout="fsdp", replicas=1, schedule="scheduler", max_norm=0.5)),
     ],
 )

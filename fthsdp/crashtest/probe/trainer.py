@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import os
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import psutil
@@ -48,6 +50,8 @@ ABSENT_S: Final = (0.1, 0.25, 0.5, 1.0, 2.0, 2.0, 2.0, 0.25)
 QUICK_START_S: Final = 4.0
 MOST_SLOWDOWN: Final = 8.0
 CATCHING_UP_S: Final = 0.03
+# With ``awaits_returns``, a step waits the first time at most for a start, and then the second for the join.
+AWAITING_S: Final = (20.0, 0.25)
 # In so many last steps of a job, the others wait longer: a replica needs them to catch up and train again.
 LAST_STEPS: Final = 4
 LAST_ABSENT_S: Final = 5.0
@@ -248,6 +252,14 @@ def absent_seconds(steps: int, start_s: float) -> float:
     return ABSENT_S[steps] * min(max(start_s / QUICK_START_S, 1.0), MOST_SLOWDOWN)
 
 
+def _has_started(folder: Path, replica: int) -> bool:
+    try:
+        process = psutil.Process(int((folder / f"{RETURNED}-{replica}").read_text()))
+        return bool(process.status() != psutil.STATUS_ZOMBIE)
+    except (OSError, ValueError, psutil.Error):
+        return False
+
+
 def _plain(ranges: Ranges) -> tuple[Range, ...]:
     return tuple((each.stream, each.start, each.count) for each in ranges)
 
@@ -282,6 +294,7 @@ class ObservedDriver(StrikingDriver):
             self.saved.set()
         if name == "start.warm":
             (self.probe.recorder.folder / RETURNED).touch()
+            (self.probe.recorder.folder / f"{RETURNED}-{self.address[0]}").write_text(str(os.getpid()))
         if name == "restore.failed":
             (self.probe.recorder.folder / READ_FAILED).touch()
         super().reached(name)
@@ -331,17 +344,34 @@ class ObservedExecution(Execution):
         self._start_s = self._start_s or time.time() - psutil.Process().create_time()
         ObservedDriver.probe.injector.wait_for_operator()
         steps_left = ObservedDriver.probe.recorder.settings.last_step - plan.base.step
+        awaits = ObservedDriver.probe.recorder.settings.awaits_returns
         if len(plan.contributors) + len(plan.catchers) < self.config.replicas:
-            self._wait_for_return(steps_left)
+            if awaits:
+                self._wait_for_starts(plan)
+            else:
+                self._wait_for_return(steps_left)
             self._absent_steps += 1
         elif plan.catchers:
-            time.sleep(LAST_CATCHING_UP_S if 0 < steps_left < LAST_STEPS else CATCHING_UP_S)
+            is_needed_soon = awaits or 0 < steps_left < LAST_STEPS
+            time.sleep(LAST_CATCHING_UP_S if is_needed_soon else CATCHING_UP_S)
         else:
             self._absent_steps = 0
             ObservedDriver.probe.injector.wait_for_zombies(plan.base.step)
         if self._driver is not None and plan.base.step == self._driver.saving_step + 2:
             self._driver.saved.wait(SAVING_S)
         self._paced_s = time.time()
+
+    def _wait_for_starts(self, plan: Plan) -> None:
+        """Delay a step that lacks a replica until that runs again. A recovery then takes as many steps on a
+        slow machine as on a fast one, so that later faults find the job as it was planned."""
+        injector = ObservedDriver.probe.injector
+        absent = set(range(self.config.replicas)) - {member.replica for member in plan.contributors}
+        absent -= {fault.replica for _, fault, _ in injector.struck("replica_lost_for_ever")}
+        if absent and self._absent_steps:
+            end = time.monotonic() + AWAITING_S[0]
+            while time.monotonic() < end and not all(_has_started(injector.folder, each) for each in absent):
+                time.sleep(POLL_S)
+            time.sleep(min(AWAITING_S[1] * self._absent_steps, max(ABSENT_S)))
 
     def _wait_for_return(self, steps_left: int) -> None:
         """Delay a step that lacks a replica, but no longer than until one has started again."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 import random
+from collections.abc import Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,7 +20,8 @@ class UnsavedHabits:
     def __init__(self) -> None:
         self._noise = torch.Generator().manual_seed(7)
         self._draws = random.Random(7)
-        self._second = itertools.cycle(DataLoader(torch.linspace(0.5, 1.5, 22), 2, generator=self._noise))
+        factors: Any = torch.linspace(0.5, 1.5, 22)
+        self._second: Iterator[Tensor] = itertools.cycle(DataLoader(factors, 2, generator=self._noise))
         self._losses = [1.0, 1.0, 1.0]  # the latest at each noise level
 
     def __call__(self, logits: Tensor, step: int) -> Tensor:

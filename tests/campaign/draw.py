@@ -8,63 +8,49 @@ from typing import Any, Final
 
 import msgspec
 
-STEPS: Final = 14
-EXPORTED: Final = "this rank exports the model"  # a line of the output
-BATCH: Final = 2  # samples in a microbatch
+from conformance._campaign.recipe import (
+    CHANGES,
+    EARLY_ENDS,
+    INTERPRETED,
+    MANY_SAMPLES,
+    MODELS,
+    OPTIMIZERS,
+    SHARDS,
+    SIMPLE,
+    STREAMS,
+    Recipe,
+)
+
 EPOCHS: Final = 2
 EPOCH_SAMPLES: Final = 53  # a prime, so that the last batch is short
-
-MODELS: Final = ("mlp", "balanced", "clamped", "batch_norm", "counting", "tied", "frozen", "unused")
 # Their gradients depend on how ranks share the weight of a microbatch, which one process cannot show.
 NOT_LINEAR: Final = ("balanced", "clamped")
-OPTIMIZERS: Final = ("adamw", "sgd", "from_one", "from_gradient", "counting", "masters", "two")
 # Map-style data of which no sample comes twice in a job; then other map-style data; then the rest.
 PLAIN_DATA: Final = ("loader", "shuffled", "workers", "mixture", "subset", "distributed")
-MAP_DATA: Final = (
+DATA: Final = (
     *PLAIN_DATA,
-    "epochs",
-    "tokens",
-    "list",
-    "sampler",
-    "batches",
-    "weighted",
-    "damaged",
-    "ramp",
+    *("epochs", "tokens", "list", "sampler", "carrying", "batches", "split", "weighted", "damaged", "ramp"),
+    *("repeated", "drawn", *SHARDS, *STREAMS, "source", "bytes"),
 )
-DATA: Final = (*MAP_DATA, "drawn", "sharded", "iterable", "bookmarked", "old_stream", "old_shards", "source")
-REPEATING_DATA: Final = ("epochs", "drawn", "weighted")
 LAYOUTS: Final = (*["single"] * 6, "fsdp", "copies", "tp", "pp", "shrink", "shrink_tp")
 CLUSTERS: Final = (*["local", "gpu"] * 4, "warm", "nodes", "spare", "tcp", "etcd", "etcd", "torchrun", "none")
-CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show only in a second submission
-SIMPLE: Final = ("phases", "own_gradients")  # habits that go with a plain model and optimizer
-EARLY_ENDS: Final = ("early_stop", "break")
 HABITS: Final = (
-    "none",
-    "average",
-    "swap",
-    "metrics",
-    *EARLY_ENDS,
-    *SIMPLE,
-    *CHANGES,
-    "edited_rate",
-    "unsaved",
+    *(
+        "none",
+        "average",
+        "swap",
+        "state metrics",
+        "state before",
+        "others",
+        "scaler overflow",
+        "overflow",
+    ),
+    *("cold", *EARLY_ENDS, *SIMPLE, *CHANGES, "edited_rate", "unsaved"),
 )
 SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar", "ftar_in_python")
-# Triton's interpreter must be chosen before torch is imported, so it needs the cluster ``warm``.
-INTERPRETED: Final = "ftar_interpreted"
-SCHEDULES: Final = ("constant", "function", "scheduler")
-NUMERICS: Final = (*["exact"] * 3, "dropout", "bfloat16", "noise", "all")
-CHOICES: Final = {
-    "model": MODELS,
-    "optimizer": OPTIMIZERS,
-    "data": DATA,
-    "layout": LAYOUTS,
-    "cluster": CLUSTERS,
-    "habit": HABITS,
-    "schedule": SCHEDULES,
-    "sums": (*SUMS, INTERPRETED),
-    "numerics": NUMERICS,
-}
+SCHEDULES: Final = ("constant", "function", "scheduler", "chained", "plateau")
+ALL_NUMERICS: Final = "dropout bfloat16 noise"
+NUMERICS: Final = (*["exact"] * 3, "dropout", "bfloat16", "noise", ALL_NUMERICS)
 CONFIGS: Final[tuple[dict[str, Any], ...]] = (
     {},
     {"catch_up": {"mode": "zeros"}},
@@ -86,77 +72,6 @@ FTAR_CONFIGS: Final[tuple[dict[str, Any], ...]] = (
     {"ftar": {"chunk_bytes": 64, "slots": 1}},
     {"ftar": {"chunk_bytes": 64, "slots": 2}, "catch_up": {"mode": "zeros"}},
 )
-
-
-class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """One training job. ``parts.py`` builds its model, optimizer and data.
-
-    layout:  of a replica; all but ``single`` have two ranks
-    cluster: ``local`` is a plain launch, and ``gpu`` one on mock GPUs. ``nodes`` has a node for each rank,
-             and ``spare`` one more. ``tcp`` and ``etcd`` are other stores, ``torchrun`` is another launcher,
-             and with ``none`` the script runs alone. With ``warm`` the launcher starts ranks in its own way,
-             which costs an import of torch; otherwise they are forks of the test's server
-    habit:   ``average`` keeps averaged weights, and ``swap`` also evaluates with them in ``job.pause()``;
-             ``unseeded`` initialises differently after a restart; ``new_settings`` and ``new_rate`` are
-             changed for the second submission; ``edited_rate`` for one replica's restart; ``metrics``
-             logs and shares values, ``phases`` first trains only the head, and ``early_stop`` ends the job;
-             with ``break`` all replicas leave their loops; ``own_gradients`` hands its gradients to a ``Job``
-             and ``unsaved`` has state that a restart resets (``unsaved.py``)
-    hasty:   its timeouts are short enough for a test to wait for them
-    numerics: ``dropout``, autocast to ``bfloat16``, ``noise`` in the last bits of every kernel's result, or
-             ``all`` three. On mock GPUs, ``bfloat16`` is the weights' type. The plain loop can repeat only an
-             ``exact`` job
-    """
-
-    model: str = "mlp"
-    optimizer: str = "adamw"
-    data: str = "loader"
-    layout: str = "single"
-    cluster: str = "local"
-    habit: str = "none"
-    replicas: int = 2
-    batch: str = "elastic"
-    accumulation: int = 1
-    schedule: str = "constant"
-    max_norm: float = 0.0
-    save_every: int = 4
-    sums: str = "ring"
-    hasty: bool = False
-    offload: bool = False
-    audit: bool = False
-    numerics: str = "exact"
-    config: dict[str, Any] = {}
-
-    def __post_init__(self) -> None:
-        for name, choices in CHOICES.items():
-            if (value := getattr(self, name)) not in choices:
-                raise ValueError(f"{name} is {value!r}: choose one of {', '.join(dict.fromkeys(choices))}")
-
-    @property
-    def ranks(self) -> int:
-        return 1 if self.layout == "single" else 2
-
-    @property
-    def shrinks(self) -> bool:
-        return self.layout.startswith("shrink")
-
-    @property
-    def has_nodes(self) -> bool:
-        return self.cluster in ("nodes", "spare")
-
-    def has(self, numerics: str) -> bool:
-        return self.numerics in (numerics, "all")
-
-    def as_json(self) -> str:
-        return msgspec.json.encode(self).decode()
-
-
-class ObservedStep(msgspec.Struct):
-    """What the plain loop needs to repeat a step. ``batches`` has the digests of the samples."""
-
-    batches: list[list[int]]
-    replicas: int
-    submission: int
 
 
 class _Decks:
@@ -188,13 +103,13 @@ def draw_recipes(count: int, seed: int, clusters: Sequence[str] = CLUSTERS) -> l
 def _with_numerics(recipe: Recipe, decks: _Decks) -> Recipe:
     # These need equal bits from two computations: the two settings, and ranks that each train a copy.
     needs_equal_bits = recipe.config.keys() & {"recompute_every", "duplicate_every"} or "tp" in recipe.layout
-    excluded = ["noise", "all"] if needs_equal_bits else []
+    excluded = ["noise", ALL_NUMERICS] if needs_equal_bits else []
     if recipe.data == "source":  # it seeds from the lineage, so a step that is trained again draws otherwise
-        excluded += ["dropout", "all"]
+        excluded += ["dropout", ALL_NUMERICS]
     if recipe.model == "balanced":  # noise moves its router's gradient by more than two runs foretell
-        excluded += ["all"]
+        excluded += [ALL_NUMERICS]
     if recipe.cluster == "gpu":
-        excluded += ["noise", "all"]
+        excluded += ["noise", ALL_NUMERICS]
     return msgspec.structs.replace(recipe, numerics=decks.draw("numerics", NUMERICS, but=excluded))
 
 
@@ -213,7 +128,10 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     shrinks = layout.startswith("shrink")
     split = shrinks or layout in ("tp", "pp")
     data = draw(
-        "data", DATA, PLAIN_DATA * shrinks, ("epochs", "source", "damaged", "ramp") * (layout == "pp")
+        "data",
+        DATA,
+        PLAIN_DATA * shrinks,
+        ("epochs", "source", "bytes", "damaged", "ramp", "uneven", "split") * (layout == "pp"),
     )
     plain = split or data == "source"
     counts = (1,) if cluster == "none" else (2,) if shrinks or cluster not in ("local", "gpu") else ()
@@ -221,7 +139,9 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     replicas = draw(f"replicas of {counts}", (1, 2, 2, 3), counts, (3,) * (layout != "single"))
     never = [*CHANGES, "edited_rate"] * (cluster in ("none", "torchrun", "warm"))
     never += ["edited_rate", "unsaved"] * (replicas == 1)
-    never += ["own_gradients"] * (layout != "single" or data in ("epochs", "list", "damaged"))
+    never += ["own_gradients"] * (
+        layout != "single" or data in ("epochs", "list", "damaged", "bytes", "uneven")
+    )
     habit = "none" if plain else draw("habit", HABITS, but=never)
     is_even = layout == "single" and data not in ("ramp", "list")
     model = "mlp" if plain or habit in SIMPLE else draw("model", MODELS, but=NOT_LINEAR * (not is_even))
@@ -233,17 +153,22 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
         CONFIGS if sums == "ring" else FTAR_CONFIGS if sums in ("ftar", "ftar_in_python") else CONFIGS[:2]
     )
     config = {} if usual or habit == "unsaved" else draw(f"config of {sums}", configs)
+    if "overflow" in habit and config.get("not_finite"):  # an overflow is no replica's fault
+        config = {}
+    edits_rate = habit in ("new_rate", "edited_rate")
     return Recipe(
         model=model,
         optimizer=optimizer,
-        data=data,
+        data="shuffled" if data == "epochs" else data,
+        epochs=EPOCHS * (data == "epochs"),
+        samples=EPOCH_SAMPLES if data == "epochs" else MANY_SAMPLES,
         layout=layout,
         cluster=cluster,
         habit=habit,
         replicas=replicas,
-        batch="constant" if data == "ramp" else draw("batch", ("elastic", "constant")),
-        accumulation=1 if data in ("source", "list") else draw("accumulation", (1, 2)),
-        schedule=draw("schedule", SCHEDULES),
+        batch="constant" if data in ("ramp", "repeated") else draw("batch", ("elastic", "constant")),
+        accumulation=1 if data in ("source", "bytes", "list") else draw("accumulation", (1, 2)),
+        schedule=draw("schedule", SCHEDULES, SCHEDULES[:3] * (edits_rate or plain)),
         max_norm=draw("max_norm", (0.0, 0.5)),
         save_every=draw("save_every", (3, 4, 7)),
         sums=sums,

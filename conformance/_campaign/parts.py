@@ -1,4 +1,4 @@
-"""The models, optimizers and samples of drawn jobs. The Trainer's script and the plain loop share them."""
+"""The models, optimizers and samples of the recipes. The Trainer's script and the plain loop share them."""
 
 from __future__ import annotations
 
@@ -9,21 +9,23 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.optim import lr_scheduler
 
-from .recipe import EPOCH_SAMPLES, Recipe
+from .recipe import Recipe
 
 VOCABULARY: Final = 32
 LENGTH: Final = 8
 WIDTH: Final = 8
-SAMPLES: Final = 4096
 IGNORED_BELOW: Final = 8  # such targets have no loss, so that microbatches have unequal weights
 RATE: Final = 0.01
+HEAD_STEPS: Final = 4  # in which a job with named losses trains only its head
+BUFFER_RULES: Final = {"*.counts": "sum", "*.level": "mean", "*.bias": "constant", "*.last": "local"}
 
 
 def tokens(recipe: Recipe) -> Tensor:
     """Return the corpus. A sample is ``LENGTH`` tokens, and its targets are the next ones."""
-    count = EPOCH_SAMPLES if recipe.data == "epochs" else SAMPLES
-    return torch.randint(VOCABULARY, (count * LENGTH + 1,), generator=torch.Generator().manual_seed(1))
+    generator = torch.Generator().manual_seed(1)
+    return torch.randint(VOCABULARY, (recipe.samples * LENGTH + 1,), generator=generator)
 
 
 def samples(recipe: Recipe) -> tuple[Tensor, Tensor]:
@@ -38,20 +40,32 @@ def summed_loss(logits: Tensor, targets: Tensor) -> Tensor:
 
 def weight_of(recipe: Recipe, targets: Tensor) -> int:
     """Return what a microbatch's loss is a mean over. With a ``source``, the Trainer counts samples."""
-    return len(targets) if recipe.data == "source" else max(1, int((targets >= IGNORED_BELOW).sum()))
+    return len(targets) if recipe.has("source") else max(1, int((targets >= IGNORED_BELOW).sum()))
 
 
-def rate_factor(recipe: Recipe, step: int) -> float:
-    return 1.0 if recipe.schedule == "constant" else min(1.0, (step + 1) / 4) * 0.95**step
+def losses(recipe: Recipe, step: int, logits: Tensor, targets: Tensor) -> dict[str, tuple[Tensor, int]]:
+    """Return the mean losses of a microbatch with their weights, by their names or else by ""."""
+    if overflows(recipe, step):
+        logits = _Overflow.apply(logits)  # type: ignore[no-untyped-call]
+    weight = weight_of(recipe, targets)
+    main = summed_loss(logits, targets) / weight, weight
+    if not recipe.has("losses"):
+        return {"": main}
+    of_head = logits.float().square().mean(), len(targets)
+    return {"head": main} if step < HEAD_STEPS else {"all": main, "head": of_head}
 
 
-def phase(recipe: Recipe, step: int) -> str | None:
-    """Return the name of the loss that a step trains, if the job has named ones."""
-    return ("head" if step < 4 else "all") if recipe.habit == "phases" else None
+def metrics(logits: Tensor, targets: Tensor) -> dict[str, Tensor]:
+    return {"power": logits.detach().float().square().mean(), "target": targets.float().sqrt().mean()}
+
+
+def overflows(recipe: Recipe, step: int) -> bool:
+    """Return whether the gradient of ``step`` is infinite. Each recovery of a few steps has such a step."""
+    return recipe.has("overflow") and step % 4 == 2
 
 
 def base_rate(recipe: Recipe, submission: int) -> float:
-    return RATE / 10 if recipe.habit == "new_rate" and submission else RATE
+    return RATE / 10 if recipe.has("new_rate") and submission else RATE
 
 
 # -- models --------------------------------------------------------------------------------------
@@ -87,18 +101,42 @@ class _Clamped(nn.Module):
         return hidden
 
 
-class _Counting(nn.Module):
-    """Counts the positive activations in a buffer, as routers count the tokens of their experts."""
+class _Overflow(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, logits: Tensor) -> Tensor:
+        return logits.clone()
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> Tensor:
+        return gradient + torch.inf
+
+
+class Router(nn.Module):
+    """Has a buffer for each of ``BUFFER_RULES``. As the router of experts does, it counts its activations,
+    and adds a bias that a hook derives from the counts."""
 
     counts: Tensor
+    level: Tensor
+    bias: Tensor
+    last: Tensor
 
     def __init__(self) -> None:
         super().__init__()
-        self.register_buffer("counts", torch.zeros(2 * WIDTH))
+        for name in ("counts", "level", "bias", "last"):
+            self.register_buffer(name, torch.zeros(2 * WIDTH), persistent=name != "last")
 
     def forward(self, hidden: Tensor) -> Tensor:
-        self.counts += (hidden > 0).sum((0, 1))
-        return hidden
+        with torch.no_grad():
+            self.last.copy_(hidden.sigmoid().sum((0, 1)))
+            self.counts += self.last
+            self.level += self.last.square()
+        return hidden + self.bias
+
+    def balance(self) -> None:
+        """Move the bias against the counts. They fade, so that an error in one step stands out."""
+        self.bias -= 0.1 * (self.counts - self.counts.mean()) / (1 + self.counts.mean())
+        self.counts *= 0.5
+        self.level *= 0.5
 
 
 class _Unused(nn.Module):
@@ -112,13 +150,17 @@ class _Unused(nn.Module):
         return hidden
 
 
+def weight_type(recipe: Recipe) -> torch.dtype:
+    return torch.bfloat16 if recipe.cluster == "gpu" and recipe.has("bfloat16") else torch.float32
+
+
 def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
     """Return a small language model. All its functions are smooth, so that rounding errors stay small."""
     torch.manual_seed(seed)
     special: dict[str, Any] = {
         "balanced": _Balanced,
         "clamped": _Clamped,
-        "counting": _Counting,
+        "buffers": Router,
         "unused": _Unused,
         "batch_norm": lambda: nn.BatchNorm1d(LENGTH),
     }
@@ -126,13 +168,13 @@ def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
         embed=nn.Embedding(VOCABULARY, WIDTH),
         up=nn.Linear(WIDTH, 2 * WIDTH),
         act=nn.Sequential(nn.Tanh(), nn.Dropout(0.2)) if recipe.has("dropout") else nn.Tanh(),
-        special=special.get(recipe.model, nn.Identity)(),
+        special=nn.Sequential(*(special[word]() for word in recipe.words("model") if word in special)),
         down=nn.Linear(2 * WIDTH, WIDTH),
         head=nn.Linear(WIDTH, VOCABULARY, bias=False),
     )
-    if recipe.model == "tied":
+    if recipe.has("tied"):
         layers["head"].weight = layers["embed"].weight
-    if recipe.model == "frozen":
+    if recipe.has("frozen"):
         layers["embed"].requires_grad_(False)
     return nn.Sequential(layers)
 
@@ -164,10 +206,32 @@ class UnusualRms(torch.optim.Optimizer):
                 param.sub_(group["lr"] * param.grad / (mean + 1e-6).sqrt())
 
 
+def scaler(recipe: Recipe, device: str) -> torch.amp.GradScaler | None:
+    return torch.amp.GradScaler(device, init_scale=64.0, growth_interval=2) if recipe.has("scaler") else None
+
+
+def _rate_factor(step: int) -> float:
+    return min(1.0, (step + 1) / 4) * 0.97**step
+
+
+def _schedulers(schedule: str, optimizer: torch.optim.Optimizer) -> list[lr_scheduler.LRScheduler]:
+    if schedule == "chained":  # these derive each rate from the one before, so an error stays
+        milestones = range(5, 100, 6)
+        return [
+            lr_scheduler.ExponentialLR(optimizer, 0.99),
+            lr_scheduler.MultiStepLR(optimizer, milestones, 0.9),
+        ]
+    return [lr_scheduler.LambdaLR(optimizer, _rate_factor)] if schedule == "scheduler" else []
+
+
 class Optimization:
-    """The optimizers of a model. With ``masters`` they train copies of its parameters."""
+    """The optimizers of a model, and their schedule, which begins at ``rate``. With ``masters`` they train
+    copies of its parameters."""
 
     def __init__(self, recipe: Recipe, model: nn.Module, rate: float) -> None:
+        self._rate = rate
+        self.has_function = recipe.schedule == "function"
+        rate = RATE if self.has_function else rate  # an edit then changes only ``lr=``
         self.params: list[Tensor] = [param for param in model.parameters() if param.requires_grad]
         self.masters = [param.detach().clone() for param in self.params if recipe.optimizer == "masters"]
         trained = self.masters or self.params
@@ -176,10 +240,34 @@ class Optimization:
             self.optimizers = [torch.optim.SGD(trained, rate, momentum=0.9, weight_decay=0.01)]
         elif recipe.optimizer == "two":
             self.optimizers = [torch.optim.Adagrad(trained[:2], rate), torch.optim.NAdam(trained[2:], rate)]
+        elif recipe.optimizer == "grouped":
+            groups = [{"params": trained[:2], "weight_decay": 0.1}, {"params": trained[2:], "lr": rate / 2}]
+            self.optimizers = [torch.optim.AdamW(groups, rate, eps=1e-6, amsgrad=True)]
         elif recipe.optimizer in ("adamw", "masters"):
             self.optimizers = [torch.optim.AdamW(trained, rate, eps=1e-6)]
         else:
             self.optimizers = [UnusualRms(trained, rate, recipe.optimizer)]
+        self.groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        self.schedulers = [each for one in self.optimizers for each in _schedulers(recipe.schedule, one)]
+
+    def rates(self, step: int) -> float | list[float]:
+        """Return the learning rate of ``step``, or that of each group if there are several."""
+        rates = [self._rate * _rate_factor(step) / (1 + number) for number in range(len(self.groups))]
+        return rates if rates[1:] else rates[0]
+
+    def follow_function(self, step: int) -> None:
+        """Set the rates of ``step``, as a Trainer does with ``lr=``."""
+        for number, group in enumerate(self.groups if self.has_function else ()):
+            group["lr"] = self._rate * _rate_factor(step) / (1 + number)
+
+    def change_rate(self, rate: float) -> None:
+        """Go on as a script does that was edited to begin at ``rate``."""
+        ratio, self._rate = rate / self._rate, rate
+        for group in self.groups:
+            group.update({key: group[key] * ratio for key in ("lr", "initial_lr") if key in group})
+        for scheduler in self.schedulers:
+            scheduler.base_lrs = [each * ratio for each in scheduler.base_lrs]
+            scheduler._last_lr = [each * ratio for each in scheduler._last_lr]
 
     def before_step(self) -> None:
         for param, master in zip(self.params, self.masters, strict=False):

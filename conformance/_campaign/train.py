@@ -1,0 +1,254 @@
+"""The training script of a recipe, written as the manual tells a user to.
+
+fthsdp launch ... -- -m campaign.train RECIPE
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import torch
+from torch import Tensor, nn
+from torch.distributed import pipelining
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import parallel
+
+from ftruntime import memory
+from ftruntime.checkpoints.catalogue import recorded
+from ftruntime.train import Job, Trainer, job_size, local_device, replica_mesh
+from ftruntime.train.model import bucket_groups
+from ftruntime.train.state import _split_step
+
+from . import parts
+from .data import data_arguments, draw
+from .noise import NoisyKernels
+from .recipe import BATCH, EXPORTED, Recipe
+from .shared import SharedValues
+from .state import ScriptState
+from .unsaved import UnsavedHabits
+
+EVALUATION_S: Final = 0.3
+LONG_EVALUATION_S: Final = 2.0  # at each step while a replica is away, so that it returns during one
+SWAP_STEPS: Final = (17, 36, 40)  # under ``faults.py``: in a recovery, at a notice, and during a save
+TIMEOUTS: Final = {"linger": 15.0}  # for a replica that was refused, and so never gets the last state
+MESHES: Final = {"tp": {"tp": 2}, "pp": {"pp": 2}, "shrink_tp": {"tp": -1}}
+HASTY: Final = {"chunk": 2.0, "round": 8.0, "seal": 3.0, "close": 16.0, "lease": 12.0, "poll": 2.0}
+
+
+def _seed(submission: int, life: int) -> int:
+    """Return another seed for each start, except where a job that has saved no step rightly begins anew."""
+    checkpoints = os.environ.get("FTHSDP_CHECKPOINTS")
+    if submission and checkpoints and not recorded(Path(checkpoints)):
+        return 0
+    return 100 * submission + life
+
+
+class Script:
+    """One rank's model, laid out as the recipe says, and the ``arguments`` of its Trainer."""
+
+    def __init__(self, recipe: Recipe, submission: int) -> None:
+        self._recipe = recipe
+        life = int(os.environ.get("FTHSDP_LIFE", "0"))
+        self._model: Any = parts.build_model(recipe, _seed(submission, life) if recipe.has("unseeded") else 0)
+        self._device = torch.device("cpu")
+        if recipe.cluster == "gpu":
+            self._device = local_device()
+            self._model.to(self._device, parts.weight_type(recipe))
+        self._pipeline: Any = None
+        self._job: Any = None
+        self._one_is_away = False
+        self._shared = SharedValues(recipe.replicas)
+        self._unsaved = UnsavedHabits() if recipe.has("unsaved") else None
+        self._mesh = self._lay_out()
+        edited = recipe.has("edited_rate") and life and os.environ["FTHSDP_REPLICA"] == "1"
+        rate = parts.base_rate(recipe, submission) * (2 if edited else 1)
+        self._optimization = parts.Optimization(recipe, self._model, rate)
+        self._state = ScriptState(recipe, self._model, self._optimization)
+        # The plain loop cannot know these. A run with faults must have those of the baseline run.
+        self._draws = {"latest": torch.zeros(4)}
+        self.arguments = self._arguments(changed=recipe.has("new_settings") and submission > 0)
+
+    def _arguments(self, changed: bool) -> dict[str, Any]:
+        recipe, optimization, state = self._recipe, self._optimization, self._state
+        timeouts = TIMEOUTS | (HASTY if recipe.hasty else {}) | ({"store": 2.5} if changed else {})
+        objects = state.objects | ({"draws": self._draws} if recipe.has("metrics") else {})
+        objects |= {"shared": self._shared.arrived} if recipe.has("shares") else {}
+        has_hook = state.has_after_hook or recipe.has("metrics", "shares", "early_stop")
+        metrics = ("power", "target", "draw", "drawn") * recipe.has("metrics")
+        return data_arguments(recipe) | {
+            "optimizer": optimization.optimizers if recipe.optimizer == "two" else optimization.optimizers[0],
+            "batch": recipe.batch,
+            "lr": optimization.rates if optimization.has_function else None,
+            "scheduler": optimization.schedulers or None,
+            "max_norm": recipe.max_norm,
+            "state": objects,
+            "others": state.others,
+            "values_bytes": 1 << 17 if recipe.has("others") else 0,
+            "buffers": parts.BUFFER_RULES if recipe.has("buffers") else None,
+            "before_update": state.before_update if state.has_before_hook else None,
+            "after_update": self._after_update if has_hook else None,
+            "save_every": 2 if changed else recipe.save_every,
+            "mesh": self._mesh,
+            "config": {**recipe.config, "timeouts": timeouts | recipe.config.get("timeouts", {})},
+            "warm_up": not recipe.has("cold"),
+            "offload": recipe.offload,
+            "audit": recipe.audit,
+            "metrics": metrics + tuple(self._shared.arrived) * recipe.has("shares"),
+            "losses": {"head": self._model.head, "all": self._model} if recipe.has("losses") else None,
+            "scaler": parts.scaler(recipe, self._device.type),
+        }
+
+    def _make_job(self) -> Any:
+        recipe, arguments = self._recipe, self.arguments
+        if recipe.data in ("loader", "shuffled") and recipe.layout == "single":
+            size = job_size(arguments["data"], accumulation=recipe.accumulation)
+            assert size.global_batch == recipe.replicas * recipe.accumulation * BATCH, size
+        if not recipe.has("own_gradients"):
+            return Trainer(self._model, **arguments)
+        lacking = ("epochs", "max_damaged", "others", "buffers", "mesh", "offload", "losses", "scaler")
+        own = {name: value for name, value in arguments.items() if name not in lacking}
+        return Job(dict(self._model.named_parameters()), **own)
+
+    def _lay_out(self) -> Any:
+        layout = self._recipe.layout
+        if layout == "single":
+            return None
+        mesh = replica_mesh(**MESHES.get(layout, {}))
+        if layout in ("fsdp", "shrink"):
+            fully_shard(self._model.up, mesh=mesh)
+            fully_shard(self._model, mesh=mesh)
+        elif layout in ("tp", "shrink_tp"):
+            plan = {"up": parallel.ColwiseParallel(), "down": parallel.RowwiseParallel()}
+            parallel.parallelize_module(self._model, mesh, plan)
+        elif layout == "pp":
+            rank = mesh.get_local_rank()
+            self._model = self._model[3:] if rank else self._model[:3]
+            stage = pipelining.PipelineStage(
+                self._model, rank, 2, torch.device("cpu"), group=mesh.get_group()
+            )
+            self._pipeline = pipelining.ScheduleGPipe(stage, 1, parts.summed_loss, scale_grads=False)
+        return mesh
+
+    def _after_update(self, update: Any) -> None:
+        if self._state.has_after_hook:
+            self._state.after_update(update)
+        if self._recipe.has("swap"):
+            self._one_is_away = update.replicas < self._recipe.replicas
+        if self._recipe.has("metrics"):
+            logged = (update.metrics.get(name, 0.0) for name in ("draw", "drawn"))
+            self._draws["latest"].copy_(torch.tensor([draw(), *logged, update.damaged]))
+        self._shared.receive(update)
+        if self._recipe.has("early_stop") and update.step == self._recipe.steps - 3:
+            self._job.stop()
+
+    def train(self) -> None:
+        """Run the loop to its end."""
+        recipe = self._recipe
+        job = self._job = self._make_job()
+        early = []
+        for step in job.steps(until=None if recipe.epochs else recipe.steps):
+            if recipe.has("break") and step.number >= recipe.steps - 3:
+                break
+            if recipe.has("swap") and step.number:
+                due = step.due(every=recipe.save_every)
+                # A pause gives the round up, so one in every attempt could keep a step from ever ending.
+                if due or (self._one_is_away and step.first_attempt):
+                    self._evaluate_with_average(LONG_EVALUATION_S if self._one_is_away else EVALUATION_S)
+            if recipe.has("brief_swap") and step.number in SWAP_STEPS and step.first_attempt:
+                self._evaluate_with_average(EVALUATION_S)
+            if recipe.has("shares"):
+                self._shared.send(job, step)
+            self._compute(step)
+            gradients = job._body.gradients
+            if getattr(gradients, "overlap", None) and gradients.step.buckets.work.withdraw:
+                early.append(len(gradients.step.overlap.early))
+        overlaps = any(early) or recipe.has("source", "bytes", "losses")
+        assert overlaps or len(early) < recipe.steps // 2, "no bucket has started early"
+        if job.is_main:
+            print(EXPORTED, flush=True)
+
+    def _compute(self, step: Any) -> None:
+        recipe = self._recipe
+        if recipe.has("source"):
+            for batch in step.batches(of=BATCH) if recipe.max_norm else [step.samples]:
+                inputs, targets = self._decoded(batch)
+                with self._numerics():
+                    torch.autograd.backward(parts.summed_loss(self._model(inputs), targets))
+        elif recipe.has("own_gradients"):
+            self._submit_gradients(step)
+        else:
+            for batch in step:
+                with self._numerics():
+                    self._train_on(step, *(self._decoded(batch) if recipe.has("bytes") else batch))
+
+    def _decoded(self, samples: list[bytes]) -> tuple[Tensor, ...]:
+        return torch.tensor([list(sample) for sample in samples]).to(self._device).chunk(2, 1)
+
+    @contextmanager
+    def _numerics(self) -> Iterator[None]:
+        noise = NoisyKernels() if self._recipe.has("noise") else nullcontext()
+        with noise, torch.autocast("cpu", torch.bfloat16, enabled=self._recipe.has("bfloat16")):
+            yield
+
+    def _submit_gradients(self, step: Any) -> None:
+        """Compute a step's gradients without the Trainer, as a framework does."""
+        self._model.zero_grad()
+        for inputs, targets in step:
+            with self._numerics():
+                loss = parts.summed_loss(self._model(inputs), targets)
+                torch.autograd.backward(loss)
+            step.record(loss.detach(), weight=parts.weight_of(self._recipe, targets))
+        step.submit({name: param.grad for name, param in self._model.named_parameters()})
+
+    def _train_on(self, step: Any, inputs: Tensor, targets: Tensor, drawn: Any = 0.0) -> None:
+        recipe = self._recipe
+        if self._pipeline is not None:
+            sums: list[Tensor] = []
+            first = self._job.layout.stage == 0
+            self._pipeline.step(*([inputs] if first else []), target=targets, losses=sums)
+            step.record(sum(sums), weight=0 if first else parts.weight_of(recipe, targets))
+            return
+        logits = self._model(inputs)
+        if self._unsaved is not None:
+            logits = self._unsaved(logits, step.number)
+        losses = parts.losses(recipe, 0 if step.warm_up else step.number, logits, targets)
+        for count, (name, (loss, weight)) in enumerate(losses.items(), 1):
+            step.backward(loss, weight=weight, name=name or None, retain_graph=count < len(losses))
+        if recipe.has("metrics"):
+            drawn = drawn.float().mean() if isinstance(drawn, Tensor) else drawn
+            step.log(**parts.metrics(logits, targets), draw=draw(), drawn=drawn)
+
+    def _evaluate_with_average(self, seconds: float) -> None:
+        """Swap the averaged weights in and out, as diffusion scripts do."""
+        params: list[nn.Parameter | Tensor] = self._optimization.params
+        with self._job.pause():
+            stored = [param.detach().clone() for param in params]
+            for param, average in zip(params, self._state.average.values(), strict=True):
+                param.data.copy_(average)
+            time.sleep(seconds)
+            for param, own in zip(params, stored, strict=True):
+                param.data.copy_(own)
+
+
+def main(recipe: Recipe) -> None:
+    # A real model has several buckets, maps its copies, and may have to split the optimizer's step.
+    vars(bucket_groups)["PLAIN_BYTES"] = 256
+    vars(memory)["MAPPED"] = 4096
+    vars(_split_step)["SMALL_BYTES"] = 0
+    if recipe.sums != "ring":
+        os.environ["FTHSDP_SUMS"] = recipe.sums.partition("_")[0]
+    if recipe.sums == "ftar_in_python":
+        os.environ["FTHSDP_FTAR_LOOP"] = "python"
+    settings = os.environ.get("FTHSDP_CRASHTEST")
+    Script(recipe, msgspec.json.decode(Path(settings).read_bytes())["submission"] if settings else 0).train()
+
+
+if __name__ == "__main__":
+    main(msgspec.json.decode(sys.argv[1], type=Recipe))
