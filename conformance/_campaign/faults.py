@@ -86,6 +86,7 @@ def episodes(recipe: Recipe, seed: int) -> Episodes:
         faults.append(v.ReplicaLostForEver(replica=c, step=39, point="compute.bucket"))
     elif recipe.has("bytes", "workers"):  # these feeds must read past the samples
         faults.append(v.Order(replica=a, order="skip", step=40, point=FIRST_POINT))
-    elif recipe.batch == "elastic":  # a new job must find in a checkpoint how far each stream has come
+    elif recipe.batch == "elastic" or recipe.has("carrying", "stateful_stream"):
+        # A new job must find in a checkpoint its seeds, and how far each stream has come.
         faults.append(v.JobKilled(step=42, point="apply.done", folder="begin_with"))
     return Episodes(tuple(faults), frozenset(situations))

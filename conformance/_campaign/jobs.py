@@ -23,7 +23,7 @@ def _job(data: str, batch: str, habit: str, **more: Any) -> Recipe:
 
 JOBS: Final = {
     "epochs": _job(
-        "shuffled",
+        "shuffled workers",
         "elastic",
         "state metrics shares before",
         model="buffers tied",
@@ -78,6 +78,7 @@ JOBS: Final = {
         "bookmarked augmented",
         "constant",
         "brief_swap metrics unseeded",
+        model="buffers frozen",
         optimizer="counting",
         samples=FEW,
         config={"gradient_retention": "none"},
@@ -140,12 +141,12 @@ JOBS: Final = {
     ),
     "own gradients": _job(
         "batches",
-        "elastic",
+        "constant",
         "own_gradients state",
         schedule="chained",
         cluster="local",
         samples=FEW,
-        config={"catch_up": {"window": 3}, "duplicate_every": 3, **TAKEOVER},
+        config={"catch_up": {"window": 3}, "duplicate_every": 3},
     ),
     "bytes": _job(
         "bytes",
@@ -160,7 +161,7 @@ JOBS: Final = {
     "stream with a state": _job(
         "stateful_stream augmented",
         "constant",
-        "metrics average",
+        "metrics average losses",
         cluster="local",
         accumulation=3,
         samples=FEW,

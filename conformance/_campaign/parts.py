@@ -123,11 +123,11 @@ class Router(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         for name in ("counts", "level", "bias", "last"):
-            self.register_buffer(name, torch.zeros(2 * WIDTH), persistent=name != "last")
+            self.register_buffer(name, torch.zeros(2 * WIDTH), persistent=name in ("counts", "bias"))
 
     def forward(self, hidden: Tensor) -> Tensor:
-        with torch.no_grad():
-            self.last.copy_(hidden.sigmoid().sum((0, 1)))
+        if self.training:
+            self.last.copy_(hidden.detach().sigmoid().sum((0, 1)))
             self.counts += self.last
             self.level += self.last.square()
         return hidden + self.bias

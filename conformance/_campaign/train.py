@@ -165,6 +165,8 @@ class Script:
                 self._evaluate_with_average(EVALUATION_S)
             if recipe.has("shares"):
                 self._shared.send(job, step)
+            if step.number and not step.warm_up:
+                assert job.last_update.step == step.number, f"job.last_update is {job.last_update}"
             self._compute(step)
             gradients = job._body.gradients
             if getattr(gradients, "overlap", None) and gradients.step.buckets.work.withdraw:
@@ -232,6 +234,9 @@ class Script:
             stored = [param.detach().clone() for param in params]
             for param, average in zip(params, self._state.average.values(), strict=True):
                 param.data.copy_(average)
+            with torch.no_grad():  # the Trainer must undo both the change of buffers and the mode
+                self._model(torch.randint(parts.VOCABULARY, (BATCH, parts.LENGTH)).to(self._device))
+            self._model.eval()
             time.sleep(seconds)
             for param, own in zip(params, stored, strict=True):
                 param.data.copy_(own)
