@@ -57,6 +57,33 @@ def test_attached_losses_and_clamping_hooks_act_as_in_a_plain_loop(mesh, kind, w
     assert_close(updated_with(model, body, len(weights)), expected)
 
 
+class Rows:
+    """A source whose sample is the number of a row of ``loader()``."""
+
+    batch_size = 4
+
+    def tokens(self, stream, index):
+        return bytes([(stream + index) % 4])
+
+
+@pytest.mark.parametrize("of", [0, 1, 2, 4])
+def test_they_act_so_with_a_source_of_bytes_too(of):
+    model, plain = network(), network()
+    inputs, targets = loader().dataset[:4]
+    found, trained = [], []
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    hook = lambda update: found.extend(gradients_of(model))  # noqa: E731
+    for step in Trainer(model, optimizer, data=Rows(), before_update=hook).steps(1):
+        trained.clear()
+        for batch in step.batches(of) if of else step:
+            trained.append([sample[0] for sample in batch])
+            step.backward(nonlinear_loss(model, inputs[trained[-1]], targets[trained[-1]]))
+    assert len(trained) == 4 // (of or 4)
+    for rows in trained:
+        (nonlinear_loss(plain, inputs[rows], targets[rows]) / len(trained)).backward()
+    assert_close(found, gradients_of(plain))
+
+
 def test_the_body_reads_the_gradients_that_the_update_gets():
     model = network()
     seen = []
