@@ -19,7 +19,7 @@ from ftruntime import train
 from ftruntime.train.loop.seeking import PATIENCE_S
 
 from . import parts
-from .recipe import BATCH, MAP_DATA, RAMP, SAMPLERS, SHARDS, Recipe
+from .recipe import BATCH, RAMP, SAMPLERS, SHARDS, STREAMS, Recipe
 
 DAMAGED_EVERY: Final = 7
 
@@ -36,11 +36,16 @@ class Source:
 
 
 class _Samples(data.Dataset[Any]):
-    """The inputs and targets. An ``augmented`` sample has a third part, which it draws."""
+    """The inputs and targets, which each epoch rotates. An ``augmented`` sample has a third part, which it
+    draws."""
 
     def __init__(self, recipe: Recipe) -> None:
         self._inputs, self._targets = parts.samples(recipe)
         self._recipe = recipe
+        self._epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self._epoch = epoch
 
     def __len__(self) -> int:
         return len(self._inputs)
@@ -49,6 +54,7 @@ class _Samples(data.Dataset[Any]):
         if self._recipe.has("damaged") and index % DAMAGED_EVERY == 3:
             raise ValueError("the sample is damaged")
         drawn = [draw()] if self._recipe.has("augmented") else []
+        index = (index + self._epoch) % len(self)
         return self._inputs[index], self._targets[index], *drawn
 
 
@@ -110,12 +116,14 @@ class _OldStream(data.IterableDataset[Any]):
 
 
 class _ResumableShard:
-    """A loader of one shard that can save its position, as torchdata's does."""
+    """A loader of one shard that can save its position, as torchdata's does. The second shard's has a buffer
+    that its state leaves out, as many that shuffle do."""
 
     def __init__(self, dataset: Any, shard: int, shards: int) -> None:
         self._batches = torch.arange(shard, len(dataset), shards).split(BATCH)
         self._dataset = dataset
         self._next = 0
+        self._buffered = 2 * (shard == 1)
 
     def __iter__(self) -> Iterator[Any]:
         for indices in self._batches[self._next :]:
@@ -123,7 +131,7 @@ class _ResumableShard:
             yield self._dataset[indices]
 
     def state_dict(self) -> dict[str, int]:
-        return {"next": self._next}
+        return {"next": self._next + self._buffered}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
         self._next = state["next"]
@@ -176,7 +184,7 @@ class _SplitSampler:
         return iter(order[self.rank :: self.num_replicas])
 
 
-def data_arguments(recipe: Recipe) -> dict[str, Any]:
+def data_arguments(recipe: Recipe, submission: int) -> dict[str, Any]:
     """Return the Trainer's arguments for the recipe's kind of data."""
     per_step = BATCH * recipe.data_ranks
     if recipe.has("source"):
@@ -186,10 +194,10 @@ def data_arguments(recipe: Recipe) -> dict[str, Any]:
     if recipe.has("list"):
         return {"data": list(zip(*parts.samples(recipe), strict=True)), "samples_per_step": per_step}
     return {
-        "data": _map_style(recipe) if recipe.has(*MAP_DATA) else _other_feed(recipe),
+        "data": _other_feed(recipe) if recipe.has(*SHARDS, *STREAMS, "drawn") else _map_style(recipe),
         "epochs": recipe.epochs or None,
         "max_damaged": recipe.samples if recipe.has("damaged") else 0,
-        "accumulation": RAMP if recipe.has("ramp") else recipe.accumulation,
+        "accumulation": RAMP if recipe.has("ramp") else recipe.microbatches(0, submission),
     }
 
 
@@ -244,7 +252,8 @@ def _other_feed(recipe: Recipe) -> Any:
         rank = f"{os.environ.get('FTHSDP_REPLICA')}-{os.environ.get('RANK')}"
         return DataLoader(_OldStream(dataset, rank), BATCH)
     kind = _StatefulStream if recipe.has("stateful_stream") else _Stream
-    return DataLoader(kind(dataset, *_share(recipe)) if recipe.has("split_stream") else kind(dataset), BATCH)
+    stream = kind(dataset, *_share(recipe)) if recipe.has("split_stream") else kind(dataset)
+    return DataLoader(stream, BATCH, num_workers=int(recipe.has("workers")))
 
 
 def _share(recipe: Recipe) -> tuple[int, int]:

@@ -6,6 +6,7 @@ gets all of these episodes in one run. The seed chooses the replicas and ranks t
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from random import Random
 from typing import Any, Final, NamedTuple
 
@@ -19,6 +20,9 @@ STEPS: Final = 44
 SAVE_EVERY: Final = 4
 PAUSE_S: Final = 0.4
 SLOW_S: Final = 3600.0  # a source stays slow until the job restarts as a whole
+OF_A_ROLLBACK: Final = frozenset(
+    {Situation.SAVE_CUT_OFF, Situation.RESTART_FROM_CHECKPOINT, Situation.LOST_IN_RESTORE}
+)
 
 
 class Episodes(NamedTuple):
@@ -28,65 +32,97 @@ class Episodes(NamedTuple):
     situations: frozenset[Situation]
 
 
+class _Writer:
+    """Writes the episodes for ``recipe``. The seed decides which replica is ``a``, ``b`` and ``c``."""
+
+    def __init__(self, recipe: Recipe, seed: int) -> None:
+        self._recipe = recipe
+        self._random = Random(f"{seed} {recipe.as_json()}")
+        self._a, self._b, self._c = self._random.sample(range(3), 3)
+        self.outage_s = OUTAGE_CHUNKS * recipe.config.get("timeouts", {}).get("chunk", 0.0)
+
+    def _crash(self, replica: int, step: int, point: str) -> v.Crash:
+        return v.Crash(rank=(replica, self._random.randrange(self._recipe.ranks)), step=step, point=point)
+
+    def recoveries(self) -> Iterator[Any]:
+        """Yield the faults of steps 0 to 31, which some replica survives."""
+        a, b, c, crash = self._a, self._b, self._c, self._crash
+        yield crash(a, self._random.randrange(2), "compute.bucket")  # optimizers create their state here
+        yield crash(a, 1, "start.warm_up")
+        # A replica that has not died catches up in its old process, with all that this has cached.
+        if self.outage_s:
+            yield v.LinkFlap(replica=b, step=5, point=FIRST_POINT, duration=self.outage_s)
+        else:
+            yield v.Evaluation(replica=b, step=5, point=FIRST_POINT, duration=PAUSE_S)
+        # The second replica dies when the round of the first has failed, so the survivor retries twice.
+        yield crash(b, 10, FIRST_POINT)
+        yield crash(c, 10, "round.abort" if self._recipe.batch == "constant" else "compute.reuse")
+        yield v.CorruptRange(rank=(a, 0), step=10, point=FIRST_POINT)
+        yield crash(c, 15, "apply.begin")
+        yield crash(c, 15, self._random.choice(("fetch.stage", "install.begin")))
+        for each in (b, c):  # from here on, each recovery replays three steps
+            yield v.DonorSlow(replica=each, step=23, point=FIRST_POINT, factor=3.0, duration=SLOW_S)
+        yield v.Crash(rank=(a, 0), step=23, point="ring.ack")
+        yield v.DonorLost(rank=(a, 0), step=23, point=FIRST_POINT)
+
+    def shrinking(self) -> Iterator[Any]:
+        """Yield what replaces ``recoveries`` where a killed rank stays away as a lost GPU."""
+        yield v.Crash(rank=(self._a, 1), step=2, point="compute.bucket")
+        yield v.Crash(rank=(self._b, 1), step=12, point="apply.begin")
+        yield v.GpuRepaired(replica=self._a, step=20, point=FIRST_POINT)
+
+    def rollback(self) -> Iterator[Any]:
+        """Yield the faults of step 32, after which the job returns to an older checkpoint."""
+        if self._recipe.config.get("on_unreadable") == "skip":
+            yield v.CheckpointDamaged(position=0, step=31, point=FIRST_POINT)
+        yield v.JobKilled(step=32, point="checkpoint.save")
+        yield v.AllReplicasCrash(step=32, point="restore.done")
+
+    def last_save(self) -> Iterator[Any]:
+        """Yield the faults of steps 34 to 36, after which the job saves while a replica's streams lag."""
+        yield self._crash(self._b, 34, "round.reduced")
+        yield v.StoreLostAnswer(step=35, point=FIRST_POINT)
+        if self._recipe.has("buffers") and self._recipe.has("overflow", "damaged"):
+            # They raise in their second microbatch, when the first has changed the buffers.
+            for each in (self._a, self._c):
+                yield v.OutOfMemory(rank=(each, 0), step=35, point="compute.bucket")
+        else:
+            yield v.Notice(step=36, point="apply.done")
+
+    def ending(self) -> Iterator[Any]:
+        """Yield the fault of the last steps that is hardest for this job."""
+        recipe, a, c = self._recipe, self._a, self._c
+        if recipe.config.get("not_finite") == "exclude":
+            yield v.NanGradient(rank=(a, 0), step=39, point=FIRST_POINT)
+        elif recipe.epochs:  # the others must finish its streams
+            yield v.ReplicaLostForEver(replica=c, step=39, point="compute.bucket")
+        elif recipe.has("early_stop"):  # it is away when the others stop the job
+            yield self._crash(a, 39, FIRST_POINT)
+        elif recipe.has("bytes", "mixture"):  # these feeds must read past the samples
+            yield v.Order(replica=a, order="skip", step=40, point=FIRST_POINT)
+        elif recipe.batch == "elastic" or recipe.has("carrying", "stateful_stream"):
+            # A new job must find in a checkpoint its seeds, and how far each stream has come.
+            yield v.JobKilled(step=42, point="apply.done", folder="begin_with")
+
+    def edits(self) -> Iterator[Any]:
+        """Yield the faults of a short job that is killed with unsaved steps, and resumed with other settings.
+        That begins a new run with a new event log, which shows only the later situations."""
+        yield self._crash(self._a, 5, "compute.bucket")
+        yield v.JobKilled(step=11, point="apply.done")
+        yield self._crash(self._b, 12, "compute.bucket")
+
+
 def episodes(recipe: Recipe, seed: int) -> Episodes:
     """Return the faults for ``recipe``, which has three replicas and trains about ``STEPS`` steps."""
-    r = Random(f"{seed} {recipe.as_json()}")
-    a, b, c = r.sample(range(3), 3)
-
-    def crash(replica: int, step: int, point: str) -> v.Crash:
-        return v.Crash(rank=(replica, r.randrange(recipe.ranks)), step=step, point=point)
-
-    def pause(replica: int, step: int) -> v.Evaluation:
-        return v.Evaluation(replica=replica, step=step, point=FIRST_POINT, duration=PAUSE_S)
-
-    restart = (
-        v.JobKilled(step=32, point="checkpoint.save"),
-        v.AllReplicasCrash(step=32, point="restore.done"),
-    )
-    restarts = {Situation.SAVE_CUT_OFF, Situation.RESTART_FROM_CHECKPOINT, Situation.LOST_IN_RESTORE}
-    if recipe.shrinks:  # a killed rank stays away as a lost GPU
-        shrunk = (
-            v.Crash(rank=(a, 1), step=2, point="compute.bucket"),
-            v.Crash(rank=(b, 1), step=12, point="apply.begin"),
-            v.GpuRepaired(replica=a, step=20, point=FIRST_POINT),
-        )
-        return Episodes((*shrunk, *restart), frozenset({Situation.REPLICA_AWAY, *restarts}))
-    faults: list[Any] = [
-        # Optimizers create their state in the first update.
-        crash(a, r.randrange(2), "compute.bucket"),
-        crash(a, 1, "start.warm_up"),
-        # A paused replica catches up in its old process, with all that this has cached.
-        pause(b, 5),
-        # The survivor computes the step three times.
-        crash(b, 10, FIRST_POINT),
-        crash(c, 10, "round.abort" if recipe.batch == "constant" else "compute.bucket"),
-        crash(c, 15, "apply.begin"),
-        crash(c, 15, r.choice(("fetch.stage", "install.begin"))),
-        # From here on each recovery replays three steps.
-        *(
-            v.DonorSlow(replica=each, step=23, point=FIRST_POINT, factor=3.0, duration=SLOW_S)
-            for each in (b, c)
-        ),
-        v.Crash(rank=(a, 0), step=23, point="ring.ack"),
-        v.DonorLost(rank=(a, 0), step=23, point=FIRST_POINT),
-        *restart,
-        # The checkpoint after the notice has streams that lag.
-        crash(b, 34, "round.reduced"),
-        v.Notice(step=36, point="apply.done"),
-    ]
-    situations = set(Situation) - {Situation.LONG_OUTAGE}
-    if "window" in recipe.config.get("catch_up", {}):  # its slow fetch may outlast that, and then begins anew
+    write = _Writer(recipe, seed)
+    if recipe.has("new_rate", "new_batch"):
+        return Episodes((*write.edits(),), frozenset({Situation.REPLICA_AWAY}))
+    if recipe.shrinks:
+        return Episodes((*write.shrinking(), *write.rollback()), OF_A_ROLLBACK | {Situation.REPLICA_AWAY})
+    situations = set(Situation)
+    if not write.outage_s:
+        situations.remove(Situation.LONG_OUTAGE)
+    if "window" in recipe.config.get("catch_up", {}):  # a slow fetch may outlast it, and then begins anew
         situations.remove(Situation.LONG_RECOVERY)
-    if chunk_s := recipe.config.get("timeouts", {}).get("chunk"):
-        faults[2] = v.LinkFlap(replica=b, step=5, point=FIRST_POINT, duration=OUTAGE_CHUNKS * chunk_s)
-        situations.add(Situation.LONG_OUTAGE)
-    if recipe.config.get("not_finite") == "exclude":
-        faults.append(v.NanGradient(rank=(a, 0), step=39, point=FIRST_POINT))
-    elif recipe.epochs:  # the others must finish its streams
-        faults.append(v.ReplicaLostForEver(replica=c, step=39, point="compute.bucket"))
-    elif recipe.has("bytes", "workers"):  # these feeds must read past the samples
-        faults.append(v.Order(replica=a, order="skip", step=40, point=FIRST_POINT))
-    elif recipe.batch == "elastic" or recipe.has("carrying", "stateful_stream"):
-        # A new job must find in a checkpoint its seeds, and how far each stream has come.
-        faults.append(v.JobKilled(step=42, point="apply.done", folder="begin_with"))
-    return Episodes(tuple(faults), frozenset(situations))
+    faults = (*write.recoveries(), *write.rollback(), *write.last_save(), *write.ending())
+    return Episodes(faults, frozenset(situations))

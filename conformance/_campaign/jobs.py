@@ -26,7 +26,7 @@ JOBS: Final = {
         "shuffled workers",
         "elastic",
         "state metrics shares before",
-        model="buffers tied",
+        model="buffers unlisted tied clamped",
         schedule="chained",
         max_norm=0.5,
         samples=FEW,
@@ -38,7 +38,7 @@ JOBS: Final = {
         "mixture tokens workers ramp",
         "constant",
         "state metrics average",
-        model="buffers unused",
+        model="buffers unused balanced",
         optimizer="grouped",
         schedule="function",
         samples=FEW,
@@ -65,7 +65,7 @@ JOBS: Final = {
         sums="nccl",
     ),
     "stream": _job(
-        "iterable",
+        "iterable workers augmented",
         "elastic",
         "state overflow new_settings",
         model="batch_norm",
@@ -78,7 +78,7 @@ JOBS: Final = {
         "bookmarked augmented",
         "constant",
         "brief_swap metrics unseeded",
-        model="buffers frozen",
+        model="buffers unlisted frozen",
         optimizer="counting",
         samples=FEW,
         config={"gradient_retention": "none"},
@@ -133,11 +133,11 @@ JOBS: Final = {
         "sampler damaged augmented",
         "constant",
         "state metrics shares",
-        model="buffers",
+        model="buffers balanced clamped",
         optimizer="from_one",
         cluster="local",
         samples=FEW,
-        config={"not_finite": "exclude", "catch_up": {"mode": "zeros"}, **OUTAGE},
+        config={"not_finite": "exclude", "on_unreadable": "skip", "catch_up": {"mode": "zeros"}, **OUTAGE},
     ),
     "own gradients": _job(
         "batches",
@@ -151,7 +151,8 @@ JOBS: Final = {
     "bytes": _job(
         "bytes",
         "constant",
-        "state metrics",
+        "state metrics before",
+        model="unused",
         schedule="scheduler",
         accumulation=1,
         cluster="local",
@@ -162,16 +163,26 @@ JOBS: Final = {
         "stateful_stream augmented",
         "constant",
         "metrics average losses",
+        schedule="one_cycle",
         cluster="local",
         accumulation=3,
         samples=FEW,
         offload=True,
     ),
     "tensor parallel": _job(
-        "restarting", "constant", "state", layout="tp", cluster="local", max_norm=0.5, samples=FEW
+        "restarting", "constant", "state early_stop", layout="tp", cluster="local", max_norm=0.5, samples=FEW
     ),
     "pipeline": _job(
         "list", "elastic", "none", layout="pp", cluster="local", accumulation=1, config=TAKEOVER
+    ),
+    "edited": _job(
+        "shuffled",
+        "elastic",
+        "state new_rate new_batch",
+        schedule="scheduler",
+        cluster="local",
+        samples=FEW,
+        epochs=3,
     ),
     "shrinking": _job(
         "distributed", "constant", "none", layout="shrink", cluster="local", max_norm=0.5, samples=FEW

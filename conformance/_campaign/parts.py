@@ -17,7 +17,9 @@ VOCABULARY: Final = 32
 LENGTH: Final = 8
 WIDTH: Final = 8
 IGNORED_BELOW: Final = 8  # such targets have no loss, so that microbatches have unequal weights
+EXPERT_BELOW: Final = 4  # a microbatch that begins with such a token uses the expert
 RATE: Final = 0.01
+MOST_STEPS: Final = 100
 HEAD_STEPS: Final = 4  # in which a job with named losses trains only its head
 BUFFER_RULES: Final = {"*.counts": "sum", "*.level": "mean", "*.bias": "constant", "*.last": "local"}
 
@@ -120,10 +122,12 @@ class Router(nn.Module):
     bias: Tensor
     last: Tensor
 
-    def __init__(self) -> None:
+    def __init__(self, unlisted: bool) -> None:
+        """An ``unlisted`` level is in no ``state_dict``. Only a new run resets it."""
         super().__init__()
         for name in ("counts", "level", "bias", "last"):
-            self.register_buffer(name, torch.zeros(2 * WIDTH), persistent=name in ("counts", "bias"))
+            is_listed = name != "last" and not (unlisted and name == "level")
+            self.register_buffer(name, torch.zeros(2 * WIDTH), persistent=is_listed)
 
     def forward(self, hidden: Tensor) -> Tensor:
         if self.training:
@@ -140,14 +144,19 @@ class Router(nn.Module):
 
 
 class _Unused(nn.Module):
-    """Has a layer that no loss reaches."""
+    """Has a layer that no loss reaches, and an expert that only a few microbatches use."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.idle = nn.Linear(WIDTH, 2)
+        self.idle = nn.Linear(WIDTH, 2, bias=False)
+        self.expert = nn.Linear(2 * WIDTH, 2 * WIDTH, bias=False)
+        self._is_chosen = False
 
-    def forward(self, hidden: Tensor) -> Tensor:
-        return hidden
+    def route(self, embedding: nn.Module, inputs: tuple[Tensor]) -> None:
+        self._is_chosen = bool(inputs[0][0, 0] < EXPERT_BELOW)
+
+    def forward(self, hidden: Tensor) -> Any:
+        return hidden + self.expert(hidden) if self._is_chosen else hidden
 
 
 def weight_type(recipe: Recipe) -> torch.dtype:
@@ -160,7 +169,7 @@ def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
     special: dict[str, Any] = {
         "balanced": _Balanced,
         "clamped": _Clamped,
-        "buffers": Router,
+        "buffers": lambda: Router(recipe.has("unlisted")),
         "unused": _Unused,
         "batch_norm": lambda: nn.BatchNorm1d(LENGTH),
     }
@@ -172,6 +181,8 @@ def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
         down=nn.Linear(2 * WIDTH, WIDTH),
         head=nn.Linear(WIDTH, VOCABULARY, bias=False),
     )
+    for unused in (layer for layer in layers["special"] if isinstance(layer, _Unused)):
+        layers["embed"].register_forward_pre_hook(unused.route)
     if recipe.has("tied"):
         layers["head"].weight = layers["embed"].weight
     if recipe.has("frozen"):
@@ -216,11 +227,13 @@ def _rate_factor(step: int) -> float:
 
 def _schedulers(schedule: str, optimizer: torch.optim.Optimizer) -> list[lr_scheduler.LRScheduler]:
     if schedule == "chained":  # these derive each rate from the one before, so an error stays
-        milestones = range(5, 100, 6)
+        milestones = range(5, MOST_STEPS, 6)
         return [
             lr_scheduler.ExponentialLR(optimizer, 0.99),
             lr_scheduler.MultiStepLR(optimizer, milestones, 0.9),
         ]
+    if schedule == "one_cycle":  # it also changes the momentum
+        return [lr_scheduler.OneCycleLR(optimizer, 2 * RATE, MOST_STEPS, div_factor=4.0)]
     return [lr_scheduler.LambdaLR(optimizer, _rate_factor)] if schedule == "scheduler" else []
 
 

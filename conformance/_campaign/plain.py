@@ -69,7 +69,7 @@ class PlainLoop:
         """Give the parameters the weighted mean of the gradients that plain accumulation gives, times
         ``share``. Return the fields of the step's ``Update``."""
         recipe, params = self._recipe, self.optimization.params
-        accumulation = recipe.microbatches(number)
+        accumulation = recipe.microbatches(number, self._submission)
         before = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
         gradients: dict[str, dict[Tensor, Tensor]] = {}  # an unused parameter has none, and so does not decay
         sums: dict[str, float] = {}

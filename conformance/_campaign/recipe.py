@@ -11,9 +11,20 @@ BATCH: Final = 2  # samples in a microbatch
 MANY_SAMPLES: Final = 4096  # so that no job begins a second epoch
 RAMP: Final = {0: 1, 3: 2, 8: 3}
 
-MODELS: Final = ("mlp", "balanced", "clamped", "batch_norm", "buffers", "tied", "frozen", "unused")
+MODELS: Final = (
+    "mlp",
+    "balanced",
+    "clamped",
+    "batch_norm",
+    "buffers",
+    "unlisted",
+    "tied",
+    "frozen",
+    "unused",
+)
 OPTIMIZERS: Final = ("adamw", "sgd", "grouped", "from_one", "from_gradient", "counting", "masters", "two")
-# A DataLoader over map-style data has at most one of the samplers, and any of the other words.
+# A DataLoader over map-style data has at most one of the samplers, and any of the other words. A stream too
+# may have ``workers``, and most data may be ``augmented``.
 SAMPLERS: Final = ("shuffled", "subset", "distributed", "weighted", "sampler", "carrying", "batches", "split")
 MAP_DATA: Final = ("loader", *SAMPLERS, "workers", "mixture", "tokens", "damaged", "ramp", "repeated", "list")
 SHARDS: Final = ("sharded", "uneven", "restarting", "bookmarked", "old_shards")
@@ -21,7 +32,12 @@ STREAMS: Final = ("iterable", "split_stream", "stateful_stream", "old_stream")
 DATA: Final = (*MAP_DATA, *SHARDS, *STREAMS, "drawn", "source", "bytes", "augmented")
 LAYOUTS: Final = ("single", "fsdp", "copies", "tp", "pp", "shrink", "shrink_tp")
 CLUSTERS: Final = ("local", "gpu", "warm", "nodes", "spare", "tcp", "etcd", "torchrun", "none")
-CHANGES: Final = ("unseeded", "new_settings", "new_rate")  # habits that show only in a second submission
+CHANGES: Final = (
+    "unseeded",
+    "new_settings",
+    "new_rate",
+    "new_batch",
+)  # habits that show only in a second submission
 SIMPLE: Final = ("losses", "own_gradients")  # habits that go with a plain model and optimizer
 EARLY_ENDS: Final = ("early_stop", "break")
 HABITS: Final = (
@@ -50,7 +66,7 @@ CHOICES: Final = {
     "layout": LAYOUTS,
     "cluster": CLUSTERS,
     "habit": HABITS,
-    "schedule": ("constant", "function", "scheduler", "chained", "plateau"),
+    "schedule": ("constant", "function", "scheduler", "chained", "plateau", "one_cycle"),
     "sums": ("ring", "nccl", "ftar", "ftar_in_python", INTERPRETED),
     "numerics": ("exact", "dropout", "bfloat16", "noise"),
 }
@@ -67,10 +83,10 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
               away. With ``brief_swap`` all replicas do, in a few steps. ``metrics`` logs values, and
               ``shares`` shares some. ``losses`` has two named ones, ``overflow`` makes some gradients
               infinite, and ``cold`` has no warm-up. ``unseeded`` initialises differently after a restart.
-              ``new_settings`` and ``new_rate`` are changed for the second submission, and ``edited_rate`` for
-              one replica's restart. ``early_stop`` ends the job, and with ``break`` all replicas leave their
-              loops. ``own_gradients`` hands its gradients to a ``Job``, and ``unsaved`` has state that a
-              restart resets (``unsaved.py``)
+              ``new_settings``, ``new_rate`` and ``new_batch`` are changed for the second submission, and
+              ``edited_rate`` for one replica's restart. ``early_stop`` ends the job, and with ``break`` all
+              replicas leave their loops. ``own_gradients`` hands its gradients to a ``Job``, and ``unsaved``
+              has state that a restart resets (``unsaved.py``)
     sums:     the all-reduce; ``ring`` stands for the default, which is FTAR on GPUs
     hasty:    its timeouts are short enough for a test to wait for them
     numerics: ``dropout``, autocast to ``bfloat16``, or ``noise`` in the last bits of every kernel's result.
@@ -130,9 +146,11 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     def has_nodes(self) -> bool:
         return self.cluster in ("nodes", "spare")
 
-    def microbatches(self, step: int) -> int:
+    def microbatches(self, step: int, submission: int) -> int:
         """Return how many microbatches a rank trains in ``step`` while no replica is away."""
-        return RAMP[max(first for first in RAMP if first <= step)] if self.has("ramp") else self.accumulation
+        if self.has("ramp"):
+            return RAMP[max(first for first in RAMP if first <= step)]
+        return self.accumulation + (self.has("new_batch") and submission > 0)
 
     def as_json(self) -> str:
         return msgspec.json.encode(self).decode()

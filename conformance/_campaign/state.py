@@ -35,8 +35,8 @@ class Progress:
 
 
 class Values:
-    """A dict with every kind of value. The script changes some of them through its own references, so these
-    must be restored in place."""
+    """A dict with every kind of value, and with keys that come and go. The script changes some values through
+    its own references, so these must be restored in place."""
 
     def __init__(self, device: torch.device) -> None:
         self._steps: list[int] = []
@@ -46,19 +46,24 @@ class Values:
         self._strided = torch.zeros(3, 2, device=device).t()
         self._constant = [0.0]
         self.content: dict[Any, Any] = {
-            "in place": {"steps": self._steps, "by parity": self._by_parity, "array": self._array},
+            "in place": {"steps": self._steps, "by parity": self._by_parity, "array": self._array, 0: 0},
             "tensors": (self._tensor, self._strided),
             "replaced list": self._constant,
             "replaced tensor": torch.zeros(2, dtype=torch.int64, device=device),
             "ordered": OrderedDict(a=0, b=0),
             "large": 2**70,
             "nothing": None,
+            "until step 3": True,
             "update": {},
         }
 
     def count(self, update: Any) -> None:
         content = self.content
         self._steps.append(update.step)
+        del self._steps[: update.step % 3 // 2]
+        content["in place"][update.step] = content["in place"].pop(update.step - 1) + 1
+        if update.step == 3:
+            del content["until step 3"]
         self._by_parity[update.step % 2] += 1
         self._array[update.step % 3] += update.weight
         self._tensor.mul_(0.5).add_(update.samples)
@@ -124,7 +129,7 @@ class ScriptState:
             counts["norms"] = counts["norms"] / 2 + (0.0 if update.skipped else update.grad_norm)
             if (gradient := self._optimization.params[-1].grad) is not None:
                 gradient.mul_(1 + update.step % 2)
-            self._optimization.groups[0]["weight_decay"] = 0.1 * (update.step % 3)
+            self._optimization.groups[0]["weight_decay"] += 0.01
         self._optimization.before_step()
 
     @torch.no_grad()

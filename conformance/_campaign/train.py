@@ -73,16 +73,17 @@ class Script:
         self._state = ScriptState(recipe, self._model, self._optimization)
         # The plain loop cannot know these. A run with faults must have those of the baseline run.
         self._draws = {"latest": torch.zeros(4)}
-        self.arguments = self._arguments(changed=recipe.has("new_settings") and submission > 0)
+        self.arguments = self._arguments(submission)
 
-    def _arguments(self, changed: bool) -> dict[str, Any]:
+    def _arguments(self, submission: int) -> dict[str, Any]:
         recipe, optimization, state = self._recipe, self._optimization, self._state
+        changed = recipe.has("new_settings") and submission > 0
         timeouts = TIMEOUTS | (HASTY if recipe.hasty else {}) | ({"store": 2.5} if changed else {})
         objects = state.objects | ({"draws": self._draws} if recipe.has("metrics") else {})
         objects |= {"shared": self._shared.arrived} if recipe.has("shares") else {}
         has_hook = state.has_after_hook or recipe.has("metrics", "shares", "early_stop")
         metrics = ("power", "target", "draw", "drawn") * recipe.has("metrics")
-        return data_arguments(recipe) | {
+        return data_arguments(recipe, submission) | {
             "optimizer": optimization.optimizers if recipe.optimizer == "two" else optimization.optimizers[0],
             "batch": recipe.batch,
             "lr": optimization.rates if optimization.has_function else None,
@@ -108,8 +109,8 @@ class Script:
     def _make_job(self) -> Any:
         recipe, arguments = self._recipe, self.arguments
         if recipe.data in ("loader", "shuffled") and recipe.layout == "single":
-            size = job_size(arguments["data"], accumulation=recipe.accumulation)
-            assert size.global_batch == recipe.replicas * recipe.accumulation * BATCH, size
+            size = job_size(arguments["data"], accumulation=arguments["accumulation"])
+            assert size.global_batch == recipe.replicas * arguments["accumulation"] * BATCH, size
         if not recipe.has("own_gradients"):
             return Trainer(self._model, **arguments)
         lacking = ("epochs", "max_damaged", "others", "buffers", "mesh", "offload", "losses", "scaler")
@@ -171,7 +172,7 @@ class Script:
             gradients = job._body.gradients
             if getattr(gradients, "overlap", None) and gradients.step.buckets.work.withdraw:
                 early.append(len(gradients.step.overlap.early))
-        overlaps = any(early) or recipe.has("source", "bytes", "losses")
+        overlaps = any(early) or recipe.has("source", "bytes", "losses", "unused")
         assert overlaps or len(early) < recipe.steps // 2, "no bucket has started early"
         if job.is_main:
             print(EXPORTED, flush=True)

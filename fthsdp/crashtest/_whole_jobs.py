@@ -40,6 +40,8 @@ TRIES: Final = (
 )
 MOST_AT_A_TIME: Final = 4
 INJECTED: Final = (FailureCause.KILLED, FailureCause.PREEMPTED, FailureCause.LOST_LAUNCHER)
+# These need not take effect, since timing decides which replica serves a state, and GPUs may not send it.
+AT_A_SOURCE: Final = ("donor_slow", "corrupt_range")
 INVARIANTS: Final = {
     Aspect.SUMS: "gradient",
     Aspect.REPLICAS: "equality",
@@ -75,8 +77,7 @@ class _WholeJob(Trial):
         faults, situations = episodes(self.recipe, seed)
         report = self.report
         self._probes["awaits_returns"] = True
-        # Which replica serves a state depends on timing, so a slow one may never be asked.
-        self._idle = {fault for fault in faults if kind_of(fault) != "donor_slow"}
+        self._idle = {fault for fault in faults if kind_of(fault) not in AT_A_SOURCE}
         unmet = situations
         if self.run_baseline():
             while (unmet or self._idle) and report.cases < TRIES and report.ok:
@@ -104,7 +105,8 @@ def _other_failures(run: Run, folder: Path) -> list[Finding]:
     return [
         Finding(Aspect.END, failure.step, f"replica {failure.replica} fails by itself: {failure.reason}")
         for failure in (history.failures if history else ())
-        if failure.code not in INJECTED and not (failure.replica in lost and failure.outcome == "given_up")
+        if failure.code not in INJECTED and "(injected)" not in failure.reason
+        if not (failure.replica in lost and failure.outcome == "given_up")
     ][:1]
 
 

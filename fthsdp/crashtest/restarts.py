@@ -114,7 +114,10 @@ def output_and_orders(run: Run, history: History) -> Iterator[str]:
         if step.number <= before.number and not any(each.new_store for each in between):
             lost = before.number + 1
             # The step after the last recorded one may have been committed too.
-            is_told = re.search(rf"step ({lost}|{lost + 1})\b.* step {step.number}\b", output)
+            # It takes two lines if the first checkpoint proves to be unreadable.
+            direct = rf"step ({lost}|{lost + 1})\b.* step {step.number}\b"
+            by_way_of = rf"step ({lost}|{lost + 1}) to step (\d+)\b(?s:.*)step \2 to step {step.number}\b"
+            is_told = re.search(direct, output) or re.search(by_way_of, output)
             yield (
                 ""
                 if is_told

@@ -45,10 +45,10 @@ HABITS: Final = (
         "scaler overflow",
         "overflow",
     ),
-    *("cold", *EARLY_ENDS, *SIMPLE, *CHANGES, "edited_rate", "unsaved"),
+    *("cold", *EARLY_ENDS, *SIMPLE, *CHANGES[:3], "edited_rate", "unsaved"),
 )
 SUMS: Final = ("ring", "ring", "ring", "ring", "nccl", "ftar", "ftar", "ftar_in_python")
-SCHEDULES: Final = ("constant", "function", "scheduler", "chained", "plateau")
+SCHEDULES: Final = ("constant", "function", "scheduler", "chained", "plateau", "one_cycle")
 ALL_NUMERICS: Final = "dropout bfloat16 noise"
 NUMERICS: Final = (*["exact"] * 3, "dropout", "bfloat16", "noise", ALL_NUMERICS)
 CONFIGS: Final[tuple[dict[str, Any], ...]] = (
@@ -143,8 +143,12 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
         layout != "single" or data in ("epochs", "list", "damaged", "bytes", "uneven")
     )
     habit = "none" if plain else draw("habit", HABITS, but=never)
-    is_even = layout == "single" and data not in ("ramp", "list")
-    model = "mlp" if plain or habit in SIMPLE else draw("model", MODELS, but=NOT_LINEAR * (not is_even))
+    is_even = layout == "single" and data not in ("ramp", "list", "uneven", "bytes")
+    model = (
+        "mlp"
+        if plain or habit in SIMPLE
+        else draw("model", MODELS, but=("unlisted", *NOT_LINEAR * (not is_even or "scaler" in habit)))
+    )
     optimizer = draw("optimizer", OPTIMIZERS, OPTIMIZERS[:2] * (split or habit in SIMPLE or cluster == "gpu"))
     usual = shrinks or cluster == "gpu"
     sums = "ring" if usual or replicas == 1 else draw("sums", SUMS)
@@ -156,6 +160,9 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     if "overflow" in habit and config.get("not_finite"):  # an overflow is no replica's fault
         config = {}
     edits_rate = habit in ("new_rate", "edited_rate")
+    schedules = (
+        SCHEDULES[:3] if edits_rate or plain else () if optimizer in OPTIMIZERS[:3] else SCHEDULES[:-1]
+    )
     return Recipe(
         model=model,
         optimizer=optimizer,
@@ -168,7 +175,7 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
         replicas=replicas,
         batch="constant" if data in ("ramp", "repeated") else draw("batch", ("elastic", "constant")),
         accumulation=1 if data in ("source", "bytes", "list") else draw("accumulation", (1, 2)),
-        schedule=draw("schedule", SCHEDULES, SCHEDULES[:3] * (edits_rate or plain)),
+        schedule=draw("schedule", SCHEDULES, schedules),
         max_norm=draw("max_norm", (0.0, 0.5)),
         save_every=draw("save_every", (3, 4, 7)),
         sums=sums,

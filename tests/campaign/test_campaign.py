@@ -14,9 +14,10 @@ from tests.campaign.trial import DrawnTrial
 
 def test_every_choice_is_drawn_and_a_longer_campaign_begins_alike():
     recipes = draw_recipes(80, 0)
+    of_the_suite = {"augmented", "shares", "brief_swap", "new_batch", "unlisted"}  # they need its faults
     for name, values in CHOICES.items():
         drawn = {word for recipe in recipes for word in recipe.words(name)}
-        assert drawn == set(values) - {"augmented", "shares", "brief_swap"}  # these need the suite's faults
+        assert drawn == set(values) - of_the_suite
     assert draw_recipes(5, 0) == recipes[:5] != draw_recipes(5, 1)
 
 
