@@ -303,6 +303,24 @@ def test_a_restart_skips_no_epoch_that_has_changed_the_dataset_for_good(at, size
     assert job.values()[-20:] == [size] * 20 and (listings <= 4) == (at == 99)
 
 
+class Scheduled(ByEpoch):
+    def __init__(self, images, kind):
+        self.images, self.kind = images, kind
+
+    def set_epoch(self, epoch):
+        if size := {0: 64, 3: 224}.get(epoch):
+            self.images.size = self.kind(size)
+
+
+@pytest.mark.parametrize("kind", [int, torch.tensor])
+def test_a_restart_skips_no_change_of_an_attribute_that_the_first_epoch_sets_too(kind, tmp_path):
+    def make():
+        return DataLoader(images := Images(), 10, sampler=Scheduled(images, kind))
+
+    restart_and_step(job := FedJob(make, 1, 1, 10, tmp_path).run(50))
+    assert job.values()[-20:] == [224] * 20
+
+
 @pytest.mark.parametrize("indices", [np.arange(600), torch.arange(600)], ids=["numpy", "torch"])
 def test_indices_are_not_pickled_one_by_one(indices):
     for shaped in (

@@ -105,9 +105,7 @@ class ReplayedOrder:
         self.of_batches = of_batches
         self.whole = whole
         self._layout: WholeBatches | None = None
-        self._replaced: dict[
-            str, Any
-        ] = {}  # the first values of the dataset's attributes that listing has set
+        self._replaced: dict[str, int] = {}  # the last epoch that has set each attribute of the dataset
         if not has_length(own):
             raise self._refusal("has no length")
         self._unused = self._copy(sampler)  # the script may go on to call its own sampler's set_epoch
@@ -247,7 +245,10 @@ class ReplayedOrder:
         except Exception:  # pickling may raise anything, and a restart then lists the earlier epochs
             return None
         held = attributes_in(self._dataset)
-        assigned = sorted(name for name, first in self._replaced.items() if held.get(name) is not first)
+        assigned = [  # an object may be too large to hash, as a mapped file is
+            f"{name} = {held[name]}" if isinstance(held.get(name), int | float | str) else f"{name} of {last}"
+            for name, last in sorted(self._replaced.items())
+        ]
         return EpochMark(epoch.number, epoch.start, fingerprint([order, changed, *assigned]))
 
     @cached_property
@@ -274,7 +275,7 @@ class ReplayedOrder:
                 listing = [list(map(int, item)) if self.of_batches else item for item in sampler]
         for name, value in attributes_in(self._dataset).items():
             if value is not before.get(name):
-                self._replaced.setdefault(name, before.get(name))
+                self._replaced[name] = cursor.epoch
         return listing
 
     def _advance(self, cursor: _Cursor, listing: list[Any]) -> _Epoch:
