@@ -184,6 +184,7 @@ def _is_new(frame: FrameType) -> bool:
     return is_new
 
 
+@_without_collection()  # Python 3.11 can deadlock if it collects garbage within this call
 def handled_error(thread: int) -> BaseException | None:
     """Return the exception for which ``thread`` runs an ``except`` or ``finally`` block."""
     found: object = sys._current_exceptions().get(thread)

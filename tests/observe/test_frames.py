@@ -1,9 +1,13 @@
 """Reading the stack of a running thread. With garbage collection on, this crashes Python 3.11."""
 
+import gc
 import subprocess
 import sys
+import threading
 
 import pytest
+
+from ftruntime.observe import activity
 
 SAMPLER = """
 import gc, threading, time
@@ -39,3 +43,11 @@ for sample in range(3000):
 @pytest.mark.slow
 def test_a_finalizer_that_releases_the_gil_does_not_crash_the_sampler():
     subprocess.run([sys.executable, "-c", SAMPLER], check=True, timeout=120)
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="it collects only between instructions")
+def test_no_garbage_is_collected_while_the_errors_of_threads_are_read(monkeypatch):
+    collects = []
+    monkeypatch.setattr(sys, "_current_exceptions", lambda: collects.append(gc.isenabled()) or {})
+    assert activity.handled_error(threading.get_ident()) is None
+    assert collects == [False] and gc.isenabled()
