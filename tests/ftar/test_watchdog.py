@@ -298,7 +298,8 @@ def test_a_launch_that_is_held_by_long_work_is_spared_and_at_first_not_disturbed
         until(lambda: library.launching == {0, 1, 2})
         library.is_silent = False
         time.sleep(LIMIT_S / 2)
-        assert not library.asked_in_launch
+        with unless_starved():  # the watchdog may ask if this thread wakes under a second late
+            assert not library.asked_in_launch
         time.sleep(4 * LIMIT_S)
         library.freed.set()
         complete(events)
