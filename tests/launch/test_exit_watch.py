@@ -60,6 +60,14 @@ class Rank:
             return error
 
 
+@pytest.fixture(autouse=True)
+def own_threads(monkeypatch):
+    """The watch would take a thread that an earlier test has left for one of the script."""
+    threads_now = threading.enumerate
+    earlier = set(threads_now()) - {threading.current_thread()}
+    monkeypatch.setattr(threading, "enumerate", lambda: [one for one in threads_now() if one not in earlier])
+
+
 @pytest.fixture
 def rank(monkeypatch):
     rank = Rank()
@@ -124,7 +132,8 @@ def test_costly_scans_are_rare_and_show_an_upload_without_a_gap(rank, monkeypatc
 
 
 @pytest.mark.parametrize("to", ["file", "socket"])
-def test_an_upload_of_a_rank_without_an_error_advances(rank, tmp_path, to):
+def test_an_upload_of_a_rank_without_an_error_advances(rank, tmp_path, monkeypatch, to):
+    monkeypatch.setattr(time, "thread_time", float)  # or the host's other sockets could make scans rare
     with socket.create_server(("127.0.0.1", 0)) as server:
         sender, receiver = socket.create_connection(server.getsockname()), server.accept()[0]
         with sender, receiver, threads(1) as run:
