@@ -1,11 +1,12 @@
 """Plants the bugs of guarantees_blind.toml, and sees which of four tools finds each with its default effort.
 
     python -m benchmarks.suites.default_effort
-    python -m benchmarks.suites.default_effort --tools dry-run simulator -- retry-adds-stale-gradients
-    python -m benchmarks.suites.default_effort --tools property -- later-ranges-go-to-rank-0+unchanged
+    python -m benchmarks.suites.default_effort --tools dry-run simulator -- sampler-mark-is-trusted
+    python -m benchmarks.suites.default_effort --tools property -- commit-forgets-passed-skips+unchanged
 
 Names that are joined by "+" are planted together: one run that passes shows that the tool misses them all.
 The name "unchanged" plants nothing. A tool is stopped at its first finding, before it shrinks that.
+PYTEST_ADDOPTS="-k edited" keeps the conformance suite to one of its jobs.
 """
 
 from __future__ import annotations

@@ -99,7 +99,8 @@ class _Writer:
         elif recipe.has("early_stop"):  # it is away when the others stop the job
             yield self._crash(a, 39, FIRST_POINT)
         elif recipe.has("bytes", "mixture"):  # these feeds must read past the samples
-            yield v.Order(replica=a, order="skip", step=40, point=FIRST_POINT)
+            yield v.Order(replica=a, order="skip", step=37, point=FIRST_POINT)
+            yield v.JobKilled(step=39, point="compute.bucket")  # it then comes to them a second time
         elif recipe.batch == "elastic" or recipe.has("carrying", "stateful_stream"):
             # A new job must find in a checkpoint its seeds, and how far each stream has come.
             yield v.JobKilled(step=42, point="apply.done", folder="begin_with")

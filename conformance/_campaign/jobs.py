@@ -44,11 +44,11 @@ JOBS: Final = {
         samples=FEW,
         config={"catch_up": {"mode": "tap"}, "milestone_every": 12},
     ),
-    "float16": _job(
+    "scaler": _job(
         "carrying augmented",
         "constant",
         "state metrics shares scaler overflow before",
-        model="buffers frozen",
+        model="buffers frozen unused",
         schedule="plateau",
         max_norm=0.5,
         offload=True,
@@ -95,7 +95,7 @@ JOBS: Final = {
         max_norm=0.5,
         config={"ftar": {"wire_dtype": "bfloat16"}, "lr_scaling": "none", **TAKEOVER},
     ),
-    "split sampler": _job(
+    "split_sampler": _job(
         "split augmented",
         "constant",
         "state metrics average",
@@ -106,7 +106,7 @@ JOBS: Final = {
         samples=FEW,
         epochs=5,
     ),
-    "split stream": _job(
+    "split_stream": _job(
         "split_stream",
         "elastic",
         "state cold",
@@ -117,7 +117,7 @@ JOBS: Final = {
         samples=FEW,
         config=TAKEOVER,
     ),
-    "uneven shards": _job(
+    "uneven_shards": _job(
         "uneven",
         "elastic",
         "state scaler overflow",
@@ -133,13 +133,13 @@ JOBS: Final = {
         "sampler damaged augmented",
         "constant",
         "state metrics shares",
-        model="buffers balanced clamped",
+        model="buffers unused balanced clamped",
         optimizer="from_one",
         cluster="local",
         samples=FEW,
         config={"not_finite": "exclude", "on_unreadable": "skip", "catch_up": {"mode": "zeros"}, **OUTAGE},
     ),
-    "own gradients": _job(
+    "own_gradients": _job(
         "batches",
         "constant",
         "own_gradients state",
@@ -159,7 +159,7 @@ JOBS: Final = {
         audit=True,
         config={"recompute_every": 3, "gradient_retention": "host"},
     ),
-    "stream with a state": _job(
+    "stateful_stream": _job(
         "stateful_stream augmented",
         "constant",
         "metrics average losses",
@@ -169,7 +169,7 @@ JOBS: Final = {
         samples=FEW,
         offload=True,
     ),
-    "tensor parallel": _job(
+    "tensor_parallel": _job(
         "restarting", "constant", "state early_stop", layout="tp", cluster="local", max_norm=0.5, samples=FEW
     ),
     "pipeline": _job(
@@ -179,6 +179,7 @@ JOBS: Final = {
         "shuffled",
         "elastic",
         "state new_rate new_batch",
+        model="buffers unlisted",
         schedule="scheduler",
         cluster="local",
         samples=FEW,

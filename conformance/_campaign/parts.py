@@ -123,7 +123,7 @@ class Router(nn.Module):
     last: Tensor
 
     def __init__(self, unlisted: bool) -> None:
-        """An ``unlisted`` level is in no ``state_dict``. Only a new run resets it."""
+        """An ``unlisted`` level is in no ``state_dict``, so ``--begin-with`` resets it."""
         super().__init__()
         for name in ("counts", "level", "bias", "last"):
             is_listed = name != "last" and not (unlisted and name == "level")
@@ -195,16 +195,20 @@ def build_model(recipe: Recipe, seed: int = 0) -> nn.Sequential:
 
 class UnusualRms(torch.optim.Optimizer):
     """RMSprop whose state begins as in some published optimizers: at one, at the first gradient, or at
-    zero with a step count that is a Python number."""
+    zero with a step count that is a Python number. It also counts in its groups and in an attribute."""
 
     def __init__(self, params: Iterable[Tensor], lr: float, kind: str) -> None:
-        super().__init__(params, {"lr": lr})
+        super().__init__(params, {"lr": lr, "weight_decay": 0.0, "updates": 0})
         self._kind = kind
+        self.updates = 0
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> Any:
         """Update each parameter that has a gradient."""
+        self.updates += 1
         for group in self.param_groups:
+            group["updates"] += 1
+            rate = group["lr"] / (1 + self.updates % 2 + group["updates"] % 3)
             for param in (param for param in group["params"] if param.grad is not None):
                 state = self.state[param]
                 squares = param.grad.square()
@@ -214,7 +218,7 @@ class UnusualRms(torch.optim.Optimizer):
                 if self._kind == "counting":
                     state["step"] = state.get("step", 0) + 1
                 mean = state["squares"].lerp_(squares, 0.1) / (1 - 0.9 ** state.get("step", 1000))
-                param.sub_(group["lr"] * param.grad / (mean + 1e-6).sqrt())
+                param.sub_(rate * param.grad / (mean + 1e-6).sqrt())
 
 
 def scaler(recipe: Recipe, device: str) -> torch.amp.GradScaler | None:

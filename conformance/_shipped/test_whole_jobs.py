@@ -91,6 +91,10 @@ class TestJobOnMockGpus(WholeJobs):
     ranks = tuple(count for count in (1, 2) if machine.lacks_gpus(count))  # those that the host cannot run
     mock_gpu = "h100:8"
 
+    @classmethod
+    def lacks(cls) -> str:
+        return machine.lacks_compiler()
+
 
 class TestDryRun(ScaleConformance):
     """Whole jobs of 96 ranks on mock GPUs."""

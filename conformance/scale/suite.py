@@ -9,7 +9,7 @@ class TestMine(ScaleConformance):
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import hypothesis
 import pytest
@@ -21,11 +21,6 @@ from faultinject.strategies import run_schedules
 from faultinject.vocabulary import Crash
 
 from .dry_run import DryRun
-
-
-def _loss_of_a_replica(shape: JobShape) -> tuple[Any, ...]:
-    last = shape.replicas - 1, shape.ranks_per_replica - 1
-    return (Crash(rank=last, step=1, point="compute.bucket"),)
 
 
 class ScaleConformance(Conformance):
@@ -44,10 +39,12 @@ class ScaleConformance(Conformance):
     @pytest.mark.timeout(0)  # each run ends itself if it stalls
     def test_g7_commits_catch_up_and_data_hold_under_drawn_faults(self, script: str, tmp_path: Path) -> None:
         dry_run = DryRun(tmp_path)
+        last = self.shape.replicas - 1, self.shape.ranks_per_replica - 1
+        loss = Crash(rank=last, step=1, point="compute.bucket")
+        dry_run(script, Schedule(job=self.shape, faults=(loss,)), seed=self.seed)
 
         @hypothesis.seed(self.seed)
         @example_settings(self.examples)
-        @hypothesis.example(schedule=Schedule(job=self.shape, faults=_loss_of_a_replica(self.shape)))
         @hypothesis.given(schedule=run_schedules(self.shape))
         def holds(schedule: Schedule) -> None:
             dry_run(script, schedule, seed=self.seed)

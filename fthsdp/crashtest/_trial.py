@@ -20,7 +20,7 @@ from .job import CrashTestJob
 from .judge import SPOILS_A_STEP, Verdict, newest_save, why_unfinished
 from .run import Run
 from .servers import Servers
-from .session import CrashTest
+from .session import CrashTest, NotTested
 from .submission import Launcher
 
 PACKAGE: Final = "campaign"  # a copy, so that the runtime takes it for a user's code and not for a library
@@ -76,9 +76,12 @@ class Trial(CrashTest):
         super().__init__(job, servers, say)
 
     def run_baseline(self) -> bool:
-        """Run the job without faults, and return whether it has finished. The report has any failure."""
+        """Run the job without faults, and return whether it has finished. The report has any failure.
+        Raises NotTested."""
         try:
             self._is_right_undisturbed = self.prepare(runs=2 if self.recipe.has("noise") else 1)
+        except NotTested:
+            raise
         except ConfigError:
             return False
         return True

@@ -25,6 +25,7 @@ from faultinject._situations import unmet_line
 from ftruntime._failure_causes import FailureCause
 from ftruntime.launch._history import read_history
 
+from . import _schedules
 from ._trial import Trial
 from .faults import Case, describe
 from .findings import Aspect, Finding
@@ -32,14 +33,18 @@ from .judge import Verdict
 from .log import TestFault
 from .report import Report
 from .run import Run
+from .scheduler import Stopped
 from .servers import Servers
+from .session import CaseOutcome
 from .submission import run_with_forked_ranks
 
 TRIES: Final = (
     3  # Timing decides whether a fault meets its situation. A run with a finding is never repeated.
 )
+LEAST_COMPARED: Final = 0.6  # of the steps
 MOST_AT_A_TIME: Final = 4
 INJECTED: Final = (FailureCause.KILLED, FailureCause.PREEMPTED, FailureCause.LOST_LAUNCHER)
+INJECTED_ERROR: Final = "(injected)"  # in the text of each exception that a fault raises
 # These need not take effect, since timing decides which replica serves a state, and GPUs may not send it.
 AT_A_SOURCE: Final = ("donor_slow", "corrupt_range")
 INVARIANTS: Final = {
@@ -69,6 +74,11 @@ class _WholeJob(Trial):
             verdict.findings = verdict.findings or _violations(folder)
         return verdict
 
+    def try_case(self, case: Case) -> CaseOutcome:
+        """Run and judge ``case`` once. A job that stalls only sometimes has a deadlock."""
+        run = self.execute(self.job, faults=case, saves_optimizer=self.judge.saves_optimizer, **self._probes)
+        return CaseOutcome(case, run, self.judge_run(run))
+
     def replay_command(self, case: Case) -> str:
         return "run this test again"
 
@@ -92,6 +102,12 @@ class _WholeJob(Trial):
             history = failure.case.split(", then ")
             raise Broken("the job trains as the plain loop does", came, history, number[invariant])
         hold(report.ok, "each run gets a verdict", report.summary())
+        is_for_cpus = self.recipe.cluster != "gpu"
+        hold(report.on_cpu == is_for_cpus, "the job runs on the devices under test", "it has not")
+        # A step whose update is skipped has no gradients, and a kill may cut a record off.
+        steps = report.steps * (1 + report.cases)
+        came = f"it was in {report.reference} of {steps} steps"
+        hold(report.reference >= LEAST_COMPARED * steps, "the job is compared with the plain loop", came)
         words = "; ".join(sorted(each.words for each in unmet))
         hold(not unmet, "the job meets its hard situations", f"none of {TRIES} runs has met these: {words}")
         idle = describe(tuple(self._idle))
@@ -100,12 +116,13 @@ class _WholeJob(Trial):
 
 def _other_failures(run: Run, folder: Path) -> list[Finding]:
     """A replica that fails an assertion is restarted, which may leave no other trace."""
-    history = read_history(folder / "lives")
+    if (history := read_history(folder / "lives")) is None:
+        return [Finding(Aspect.END, None, f"the launcher has left no record of failures in {folder}")]
     lost = {fault.target().replica for fault in run.faults if kind_of(fault) == "replica_lost_for_ever"}
     return [
         Finding(Aspect.END, failure.step, f"replica {failure.replica} fails by itself: {failure.reason}")
-        for failure in (history.failures if history else ())
-        if failure.code not in INJECTED and "(injected)" not in failure.reason
+        for failure in history.failures
+        if failure.code not in INJECTED and INJECTED_ERROR not in failure.reason
         if not (failure.replica in lost and failure.outcome == "given_up")
     ][:1]
 
@@ -118,7 +135,7 @@ def _violations(folder: Path) -> list[Finding]:
     return [
         Finding(aspect, None, f"its event log violates {name}: {violation}")
         for name, aspect in UNTIMED.items()
-        if name in found
+        if name != "constant_batch" or name in found  # an elastic job lacks it
         for violation in found[name].first[:1]
     ]
 
@@ -133,7 +150,7 @@ class WholeJobs:
         self._servers = servers
         self._say = say
         self._stops_early = stops_early
-        self._results: dict[tuple[str, int, str], Broken | None] = {}
+        self._results: dict[tuple[str, int, str], Exception | None] = {}
         self._has_run: set[tuple[str, str]] = set()
         self._running: set[_WholeJob] = set()
         self._lock = threading.Lock()
@@ -172,7 +189,9 @@ class WholeJobs:
             with contextlib.closing(job):
                 try:
                     job.meet(seed)
-                except Broken as error:
+                except Stopped:
+                    raise
+                except Exception as error:  # its own test shows it
                     broken = error
         with self._lock:
             self._running.discard(job)
@@ -190,4 +209,5 @@ class WholeJobs:
         for device, total in self._totals.items():
             equal = f"{total.reference:,} steps equal the plain loop's"
             yield f"on {device}: {total.cases} runs with faults; {equal}"
+            yield from (f"  {name:<22}{_schedules._verdict(total, name)}" for name in _schedules.GUARANTEES)
             yield from (f"  {line}" for line in unmet_line(total.situations))

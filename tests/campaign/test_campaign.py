@@ -6,6 +6,9 @@ import shutil
 import pytest
 
 from conformance._campaign.recipe import CHOICES, Recipe
+from conformance.broken import Broken
+from faultinject._situations import Situation
+from fthsdp.crashtest import _whole_jobs
 from fthsdp.crashtest.faults import read_case
 from fthsdp.crashtest.findings import Aspect
 from tests.campaign.draw import draw_recipes
@@ -107,6 +110,35 @@ def test_plain_loop_notices_a_job_that_clips_otherwise(trial_of):
     (failure,) = trial.report.failures
     shutil.rmtree(failure.output.parent)
     assert [(finding.aspect, finding.step) for finding in failure.findings] == [(Aspect.GRADIENTS, 0)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("planted", "words"),
+    [("", ""), ("nobody is lost", "has met these"), ("a replica fails", "fails by itself")],
+)
+def test_a_whole_job_fails_if_it_misses_its_situations_or_a_replica_fails_by_itself(
+    crashtest, monkeypatch, planted, words
+):
+    """A restart would hide the second, as it would a failed assertion of the runtime."""
+    faults = {
+        "": read_case([{"kind": "crash", "rank": [1, 0], "step": 2, "point": "compute.launch"}]),
+        "nobody is lost": read_case(
+            [{"kind": "pause", "replica": 1, "step": 2, "duration": 0.1, "point": "compute.launch"}]
+        ),
+        "a replica fails": read_case(
+            [{"kind": "gpu_lost", "rank": [1, 0], "step": 2, "point": "compute.launch"}]
+        ),
+    }
+    monkeypatch.setattr(
+        _whole_jobs, "episodes", lambda *_: (faults[planted], frozenset({Situation.REPLICA_AWAY}))
+    )
+    monkeypatch.setattr(_whole_jobs, "INJECTED_ERROR", "no error is injected")
+    monkeypatch.setattr(_whole_jobs, "TRIES", 1)
+    jobs = _whole_jobs.WholeJobs(crashtest.servers, print)
+    with pytest.raises(Broken, match=words) if words else contextlib.nullcontext():
+        jobs.check("small", {"small": Recipe(replicas=3, steps=8)}, 0, "")
+    assert bool(list(jobs.summary())) == (not words)
 
 
 @pytest.mark.slow

@@ -175,6 +175,7 @@ def test_the_jobs_on_each_device_must_meet_every_situation(seed):
     assert met["gpu"].keys() == met["local"].keys() == set(Situation)
 
 
+@pytest.mark.skipif(torch.cuda.is_available(), reason="this host has a GPU")
 def test_a_host_without_gpus_runs_every_job_once():
     assert sorted(suite.TestJobOnCpus.names() + suite.TestJobOnMockGpus.names()) == sorted(JOBS)
     assert suite.TestJobOnGpus.names() + suite.TestShardedJobOnGpus.names() == suite.TestJobOnMockGpus.names()

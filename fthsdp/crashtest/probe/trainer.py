@@ -317,6 +317,7 @@ class ObservedExecution(Execution):
 
     _driver: ObservedDriver | None = None
     _absent_steps = 0
+    _has_waited_in_vain = False
     _start_s = 0.0  # from this process's start to its first step
     _paced_s = 0.0  # when the last step was let go, in Unix time
 
@@ -356,6 +357,7 @@ class ObservedExecution(Execution):
             time.sleep(LAST_CATCHING_UP_S if is_needed_soon else CATCHING_UP_S)
         else:
             self._absent_steps = 0
+            self._has_waited_in_vain = False
             ObservedDriver.probe.injector.wait_for_zombies(plan.base.step)
         if self._driver is not None and plan.base.step == self._driver.saving_step + 2:
             self._driver.saved.wait(SAVING_S)
@@ -367,10 +369,11 @@ class ObservedExecution(Execution):
         injector = ObservedDriver.probe.injector
         absent = set(range(self.config.replicas)) - {member.replica for member in plan.contributors}
         absent -= {fault.replica for _, fault, _ in injector.struck("replica_lost_for_ever")}
-        if absent and self._absent_steps:
+        if absent and self._absent_steps and not self._has_waited_in_vain:
             end = time.monotonic() + AWAITING_S[0]
             while time.monotonic() < end and not all(_has_started(injector.folder, each) for each in absent):
                 time.sleep(POLL_S)
+            self._has_waited_in_vain = time.monotonic() >= end  # the launcher may have given it up
             time.sleep(min(AWAITING_S[1] * self._absent_steps, max(ABSENT_S)))
 
     def _wait_for_return(self, steps_left: int) -> None:
