@@ -19,6 +19,7 @@ from ftruntime.formats import refusal
 from ._names import kind_of_file
 from ._recorder import FORMAT, Record
 
+WEIGHT_SUFFIXES: Final = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp")
 RECORDS_NAME: Final = re.compile(r"(\d+)-(\d+)-\d+(?:\.(\d+))?\.jsonl")  # the life, rank, process and format
 
 
@@ -57,7 +58,8 @@ class File:
             return -1
         with contextlib.suppress(OSError), self.path.open("rb") as file:  # NFS then looks at it anew
             size = os.fstat(file.fileno()).st_size
-            is_marker = size == newest.whole.size == 0  # such as _SUCCESS
+            # Such as _SUCCESS. Weights are empty only after a failed write.
+            is_marker = size == newest.whole.size == 0 and self.path.suffix not in WEIGHT_SUFFIXES
             if is_marker or (newest.whole.size in (size, -1) and not is_cut_off(self.path)):
                 return size
         return -1

@@ -275,6 +275,17 @@ def test_an_empty_file_that_marks_a_checkpoint_as_complete_is_no_damage(life, te
 
 
 @pytest.mark.slow
+def test_weights_that_the_script_has_left_empty_are_no_such_mark(life):
+    def save(script, is_torn):
+        in_parts(script, is_torn)
+        if script.steps == 20:
+            Path("step-20/average.pt").touch()
+        script.step()
+
+    assert life(save, 2, False, "{folder}") == "step-10"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("loads", [True, False])
 def test_a_loaded_optimizer_without_a_count_shows_that_a_requeued_script_has_resumed(life, tmp_path, loads):
     def save(script, is_torn):
