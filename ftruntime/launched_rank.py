@@ -15,11 +15,11 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Final
 
 from ._file_watch import record_saves
 from .after_import import when_imported
-from .copies import callers, refuse_copies, watch_until_joined
+from .copies import refuse_copies, watch_until_joined
 from .resume_check import ResumeCheck
 from .script_saves._recorder import VARIABLE as SAVE_RECORDS
 from .script_saves._recorder import read_resumed
@@ -30,7 +30,8 @@ BARE_LINE: Final = "FTHSDP_BARE_LINE"
 GLOO_THREAD: Final = "(pt_gloo_runloop)"
 GLOO_LOOKS: Final = 500
 GLOO_LOOK_S: Final = 0.004
-# These are told what has ended the script, before Python waits for its threads.
+# These are told what has ended the script, before Python waits for its threads. Only a warm process can tell
+# of a ``SystemExit``, which Python shows to no hook.
 script_end_hooks: Final[list[Callable[[BaseException | None], object]]] = []
 
 
@@ -53,44 +54,12 @@ def prepare_rank(is_fork: bool = False) -> None:
     if records:  # last, so that the check sees its renames, for which it keeps a link and no copy
         record_saves(Path(records), step_counter)
     when_imported("torch", functools.partial(_watch_start, is_fork))
-    if not is_fork:
-        sys.exit = _telling(sys.exit)
 
 
 def script_ended(error: BaseException | None) -> None:
     step_counter.note_error(error)
     for hook in script_end_hooks:
         hook(error)
-
-
-def _telling(leave: Callable[[Any], NoReturn]) -> Any:
-    """Wrap ``sys.exit``. Python shows no hook the status of a ``SystemExit``, and then waits for threads."""
-
-    @functools.wraps(leave)
-    def tell_and_leave(status: object = None, /) -> NoReturn:
-        try:
-            leave(status)
-        except SystemExit as error:
-            vars(error)["_fthsdp_exit"] = _PendingExit(error)
-            raise
-
-    return tell_and_leave
-
-
-class _PendingExit:
-    """Lives as long as a ``SystemExit``. If the script catches that, the script's code drops it. Otherwise
-    Python does, while no code runs."""
-
-    def __init__(self, error: SystemExit) -> None:
-        self._copy = SystemExit(error.code)
-        self._copy.__context__ = error.__context__
-
-    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        if is_finalizing() or hasattr(sys, "last_value"):  # an excepthook may exit too
-            return
-        main = threading.main_thread()
-        if threading.current_thread() is main and main.is_alive() and list(callers()) == [__name__]:
-            script_ended(self._copy)
 
 
 class _AwaitRelaunch:

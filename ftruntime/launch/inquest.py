@@ -70,6 +70,10 @@ class Inquest:
 
         return not LOST_PEER.search(error.record.message) and all(map(has_timed_out, failed))
 
+    def how_it_ended(self, replica: Replica, position: Position, status: int) -> str:
+        """Return the error that a rank has printed, or else its exit ``status`` in words."""
+        return self._printed_error(replica, position) or describe_exit(status)
+
     def _error(self, replica: Replica, position: Position) -> str:
         error = self._blocked.get(replica)
         is_blocked = error is not None and error.position == position

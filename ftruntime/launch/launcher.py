@@ -440,7 +440,7 @@ class Launcher:
         exited."""
         failed = {p: status for p, x in replica.processes.items() if (status := x.poll())}
         if failed and replica.state is ProcessState.RUNNING:
-            if not (self._have_only_waited(replica, failed) and self._fail_for_error(replica)):
+            if not (self._have_only_waited(replica, failed) and self._fail_for_error(replica, failed=failed)):
                 replica.failed = failed
                 self._fail(replica, self._diagnose(replica))
         if all(process.poll() is not None for process in replica.processes.values()):
@@ -477,14 +477,20 @@ class Launcher:
             return end._replace(reason=GROWS)
         return end
 
-    def _fail_for_error(self, replica: _Replica, overdue: LifeEnd | None = None) -> bool:
-        """If a rank has raised an error and has not exited, end the life as if it had. Return whether so."""
+    def _fail_for_error(
+        self, replica: _Replica, overdue: LifeEnd | None = None, failed: dict[Position, int] | None = None
+    ) -> bool:
+        """If a rank has raised an error and has not exited, end the life as if it had. Return whether so.
+        ``failed`` has the ranks that a time limit has ended meanwhile."""
         if (error := self.supervisor.take_error(replica.number)) is None:
             return False
         self._inquest.cannot_exit(replica.number, error)
         replica.failed = {error.position: error.status}
         end = self._diagnose(replica)._replace(limit=overdue.limit if overdue else None)
         why = f"; {overdue.reason}" if overdue else ""
+        if failed and set(failed.values()) != {AGAIN}:  # that timeout may be what the user must raise
+            line = self._inquest.how_it_ended(replica.number, *min(failed.items()))
+            why = f"; then a collective failed: {line}"
         say_error(f"replica {replica.number} failed: {end.reason}{why}")
         self._fail(replica, end)
         return True

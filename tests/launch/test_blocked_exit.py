@@ -203,15 +203,9 @@ def test_a_rank_that_cannot_exit_is_restarted_for_its_error(tmp_path, name):
     ("script", "preload", "error"),
     [
         ("try:\n    train(True)\nexcept RuntimeError:\n    sys.exit(3)", "", "RuntimeError: bad luck"),
-        ("for step in job.steps(until=20):\n    sys.exit(3)", "off", "SystemExit: 3"),
-        ("for step in job.steps(until=20):\n    raise SystemExit(3)", "off", "SystemExit"),
-        (
-            "try:\n    train(True)\nexcept RuntimeError:\n    time.sleep(2)\n    sys.exit(1)",
-            "off",
-            "RuntimeError: bad luck",
-        ),
+        ("for step in job.steps(until=20):\n    sys.exit(3)", "off", "SystemExit"),
     ],
-    ids=["in a handler", "in the loop of a new interpreter", "raised", "in a handler of a new interpreter"],
+    ids=["in a handler", "in the loop of a new interpreter"],
 )
 def test_sys_exit_beside_a_thread_uses_up_the_tries(tmp_path, script, preload, error):
     monitor = "threading.Thread(target=time.sleep, args=[3600]).start()\n"
@@ -230,17 +224,6 @@ def test_slow_work_after_an_error_is_awaited(tmp_path):
 @pytest.mark.real_time
 def test_a_script_that_catches_its_error_goes_on(tmp_path):
     _, failures = launch(tmp_path, GOES_ON)
-    assert (tmp_path / "thread-0.done").exists() and not failures
-
-
-@pytest.mark.real_time
-def test_a_clean_exit_of_a_new_interpreter_is_no_failure(tmp_path):
-    script = """
-threading.Thread(target=lambda: (threading.main_thread().join(), time.sleep(LONG_S), done("thread"))).start()
-for step in job.steps(until=20):
-    sys.exit(0)
-"""
-    _, failures = launch(tmp_path, script, "--max-restarts=0", **COLD)
     assert (tmp_path / "thread-0.done").exists() and not failures
 
 
@@ -277,9 +260,8 @@ def test_a_thread_of_the_handler_that_never_ends_is_ended(tmp_path, fails):
         (FINALLY, 2, {"TIMEOUT": "20"}, "RuntimeError: bad luck"),
         ("monitor.start()\ntrain(True)", 1, QUICK | COLD, "RuntimeError: bad luck"),
         ("monitor.start()\ntrain(False)\nsys.exit(3)", 1, QUICK, "SystemExit: 3"),
-        ("monitor.start()\nsys.exit('no data')", 1, QUICK | COLD, "SystemExit: no data"),
     ],
-    ids=["finally", "a collective times out", "a thread", "sys.exit", "sys.exit in a new interpreter"],
+    ids=["finally", "a collective times out", "a thread", "sys.exit"],
 )
 def test_a_script_without_a_trainer_that_cannot_exit_fails_with_its_error(
     tmp_path, script, ranks, variables, error
@@ -288,6 +270,7 @@ def test_a_script_without_a_trainer_that_cannot_exit_fails_with_its_error(
     result, (failure,) = launch(tmp_path, script, *options, begin=PLAIN, **variables)
     assert (result.returncode, failure["code"], failure["ranks"]) == (1, "exception", [ranks - 1])
     assert error in failure["cause"] and error in result.stderr.splitlines()[-1]
+    assert ("then a collective failed" in result.stderr) == ("TIMEOUT" in variables)
     assert "TIMEOUT" in variables or not (tmp_path / "SIGTERM").exists(), "a hang gets no time to save either"
 
 

@@ -307,33 +307,6 @@ def test_a_handler_in_a_loop_is_shown_only_if_the_loop_may_have_ended_unseen(ran
     )
 
 
-EXITS = """
-import sys, threading
-from ftruntime import launched_rank
-
-launched_rank.prepare_rank()
-launched_rank.script_end_hooks.append(lambda error: print(error.code, repr(error.__context__)))
-threading.Thread(target=sys.exit, args=[1]).start()
-try:
-    sys.exit(2)
-except SystemExit as error:
-    kept = error
-try:
-    sys.exit(3)
-except SystemExit:
-    pass
-try:
-    {}[0]
-except KeyError:
-    sys.exit(4)
-"""
-
-
-def test_a_new_interpreter_tells_only_of_the_exit_that_ends_its_script():
-    result = subprocess.run([sys.executable, "-c", EXITS], capture_output=True, text=True, timeout=120)
-    assert (result.returncode, result.stdout, result.stderr) == (4, "4 KeyError(0)\n", "")
-
-
 POOL = """
 import os, queue, threading, time
 from concurrent.futures import ThreadPoolExecutor

@@ -104,7 +104,7 @@ class FailureReport:
 
     def raised(self, error: BaseException | None, may_be_caught: bool) -> None:
         """Show the launcher ``error`` now, since the script's cleanup may keep this process from exiting."""
-        # Python hides a ``raise SystemExit`` that passes no handler.
+        # Python hides a ``sys.exit`` that passes no handler.
         if error is None and not (may_be_caught or exit_watch.has_ended):
             error = SystemExit("the script has exited within its loop")
         if isinstance(error, SystemExit):
