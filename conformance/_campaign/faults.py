@@ -47,7 +47,12 @@ class _Writer:
     def recoveries(self) -> Iterator[Any]:
         """Yield the faults of steps 0 to 31, which some replica survives."""
         a, b, c, crash = self._a, self._b, self._c, self._crash
-        yield crash(a, self._random.randrange(2), "compute.bucket")  # optimizers create their state here
+        # The NCCL of mock GPUs is gloo, which cannot be aborted. A death in it may leave a survivor behind
+        # too, and then no source would be left for the long recovery.
+        early, late = (
+            ("ring.ack", FIRST_POINT) if self._recipe.sums == "nccl" else ("compute.bucket", "ring.ack")
+        )
+        yield crash(a, self._random.randrange(2), early)  # optimizers create their state here
         yield crash(a, 1, "start.warm_up")
         # A replica that has not died catches up in its old process, with all that this has cached.
         if self.outage_s:
@@ -62,7 +67,7 @@ class _Writer:
         yield crash(c, 15, self._random.choice(("fetch.stage", "install.begin")))
         for each in (b, c):  # from here on, each recovery replays three steps
             yield v.DonorSlow(replica=each, step=23, point=FIRST_POINT, factor=3.0, duration=SLOW_S)
-        yield v.Crash(rank=(a, 0), step=23, point="ring.ack")
+        yield v.Crash(rank=(a, 0), step=23, point=late)
         yield v.DonorLost(rank=(a, 0), step=23, point=FIRST_POINT)
 
     def shrinking(self) -> Iterator[Any]:

@@ -160,14 +160,15 @@ class WholeJobs:
     def check(self, name: str, jobs: Mapping[str, Recipe], seed: int, mock_gpu: str) -> None:
         """Run the job ``name``, and with it the other ``jobs`` that have not run. Raises Broken."""
         if (name, seed, mock_gpu) not in self._results:
-            new = {each: job for each, job in jobs.items() if (each, mock_gpu) not in self._has_run}
+            longest_first = sorted(jobs.items(), key=lambda item: -item[1].ranks)
+            new = {each: job for each, job in longest_first if (each, mock_gpu) not in self._has_run}
             self._run_together({name: jobs[name]} | new, seed, mock_gpu)
         if broken := self._results.pop((name, seed, mock_gpu)):
             raise broken
 
     def _run_together(self, jobs: Mapping[str, Recipe], seed: int, mock_gpu: str) -> None:
         self._is_stopping = False
-        with ThreadPoolExecutor(min(MOST_AT_A_TIME, 1 + len(os.sched_getaffinity(0)))) as threads:
+        with ThreadPoolExecutor(min(MOST_AT_A_TIME, 2 * len(os.sched_getaffinity(0)))) as threads:
             try:
                 list(threads.map(partial(self._run, seed=seed, mock_gpu=mock_gpu), jobs, jobs.values()))
             except BaseException:
