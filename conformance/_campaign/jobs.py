@@ -17,8 +17,8 @@ TAKEOVER: Final = {"max_stream_lag": 4}  # survivors soon train the streams of a
 
 
 def _job(data: str, batch: str, habit: str, **more: Any) -> Recipe:
-    more = {"steps": STEPS, "save_every": SAVE_EVERY, "accumulation": 2, "cluster": "gpu"} | more
-    return Recipe(data=data, batch=batch, habit=habit, replicas=3, **more)
+    usual: dict[str, Any] = {"steps": STEPS, "save_every": SAVE_EVERY, "accumulation": 2, "cluster": "gpu"}
+    return Recipe(data=data, batch=batch, habit=habit, replicas=3, **usual | more)
 
 
 JOBS: Final = {
