@@ -38,9 +38,8 @@ from .servers import Servers
 from .session import CaseOutcome
 from .submission import run_with_forked_ranks
 
-TRIES: Final = (
-    3  # Timing decides whether a fault meets its situation. A run with a finding is never repeated.
-)
+# Timing decides whether a fault meets its situation. A run with a finding is never repeated.
+TRIES: Final = 3
 LEAST_COMPARED: Final = 0.6  # of the steps
 MOST_AT_A_TIME: Final = 4
 INJECTED: Final = (FailureCause.KILLED, FailureCause.PREEMPTED, FailureCause.LOST_LAUNCHER)
