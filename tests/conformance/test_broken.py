@@ -27,11 +27,11 @@ def test_a_broken_back_end_fails_exactly_the_expected_tests(file, tmp_path):
 
 
 def test_an_undeclared_capability_is_skipped_but_fails_under_certified(tmp_path):
-    only = "tests/conformance/broken_stores.py", "-k", "TestGood and answer_is_lost"
+    only = "tests/conformance/broken_stores.py", "-k", "TestGood and not Folder and answer_is_lost"
     printed, (check,) = run(tmp_path, *only, "-rs")
     assert "relayed is not declared: it is not reached through one TCP endpoint" in printed
     assert check.outcome == "not declared"
-    assert "3 single_lineage   1 failed" in run(tmp_path, *only, "--certified")[0]
+    assert re.search("3 single_lineage +1 failed", run(tmp_path, *only, "--certified")[0])
 
 
 def test_a_back_end_that_no_job_can_load_is_not_certified_or_is_flagged(tmp_path):
