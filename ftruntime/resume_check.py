@@ -8,8 +8,11 @@
     anything else, unless rank 0 has resumed                           has begun anew
 
 One that has begun anew trains on, and is stopped only when it is about to replace or delete a checkpoint of
-its earlier training. Before its first step it may tidy up, so such files are kept, and put back if it is
-stopped. Saves to an object store cannot be seen, so it is stopped at once if it had saved several times.
+its earlier training. That step may have been a warm-up, or a probe's. So it has resumed too once the weights
+of an optimizer are in the files that ``--resume`` names.
+
+Before its first step it may tidy up, so such files are kept, and put back if it is stopped.
+Saves to an object store cannot be seen, so it is stopped at once if it had saved several times.
 So it is if it has twice ended in the same error, since it would only train up to that again.
 """
 
@@ -28,6 +31,7 @@ import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
+from weakref import WeakKeyDictionary
 
 from ._file_watch import TENSOR_FILE, FileWatch, is_compilers_call
 from ._kept_files import INDEX, KeptFiles
@@ -59,6 +63,7 @@ class ResumeCheck(FileWatch):
         self._is_guarding = earlier.must_resume
         self._is_decided = False
         self._read: list[Path] = []
+        self._judged = WeakKeyDictionary[Any, int]()  # how many files were read when it was last looked for
         self._small: dict[Path, bytes] = {}
         self._kept = KeptFiles()
         self._checkpoint_bytes = 0  # the least that can hold a rank's weights, once the optimizer is known
@@ -115,7 +120,8 @@ class ResumeCheck(FileWatch):
         return not is_compilers_call()
 
     def _will_read(self, path: Path) -> None:
-        if self._is_decided or path in self._read or not self._is_earlier_work(path):
+        is_needed = not self._is_decided or (self._given is not None and self._given.knows(path))
+        if not is_needed or path in self._read or not self._is_earlier_work(path):
             return
         if _is_binary(path):
             self._read.append(path)
@@ -168,6 +174,8 @@ class ResumeCheck(FileWatch):
         def before_step(optimizer: Any, args: object, kwargs: object) -> None:
             if not self._is_decided:
                 sys.modules["torch"].compiler.disable(self._decide)(optimizer)
+            elif self._is_watching and self._given:
+                sys.modules["torch"].compiler.disable(self._decide_again)(optimizer)
 
         sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(before_step)
 
@@ -197,6 +205,15 @@ class ResumeCheck(FileWatch):
         weights = sum(one.numel() for one in _trained(optimizer))
         self._checkpoint_bytes = min(SHARD_BYTES, 2 * weights // int(self._variables["WORLD_SIZE"]))
         self._settle_kept()
+
+    def _decide_again(self, optimizer: Any) -> None:
+        """Look for the weights of each optimizer at its first step after a read of the checkpoint."""
+        if self._judged.get(optimizer) != len(self._read) and STATE_MAKER not in callers():
+            self._judged[optimizer] = len(self._read)
+            if _written_at(
+                optimizer, [path for path in self._read if self._given and self._given.knows(path)]
+            ):
+                self.remove()
 
     def _settle_kept(self) -> None:
         """Deal with what a script that has begun anew has replaced or deleted before its first step."""

@@ -118,9 +118,11 @@ def _is_best(file: File) -> bool:
 
 def _without_best(saves: list[Save], only_file: bool) -> list[Save]:
     """Leave out files such as best.pt, unless they have an optimizer and the script is given a file, or the
-    script saves nothing else."""
+    script saves nothing else. A folder that has every optimizer stays too: its name may be the run's."""
     files = [file for save in saves for file in save.files]
-    is_checkpoint = only_file and any(file.has_optimizer for file in files if _is_best(file))
+    holders = [file for file in files if file.has_optimizer]
+    is_run = bool(holders) and all("best" in file.path.parent.name for file in holders)
+    is_checkpoint = is_run or (only_file and any(map(_is_best, holders)))
     if is_checkpoint or not any(_may_hold_weights([file]) for file in files if not _is_best(file)):
         return saves
     return [replace(save, files=[file for file in save.files if not _is_best(file)]) for save in saves]

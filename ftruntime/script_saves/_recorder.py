@@ -319,7 +319,8 @@ class SaveRecorder:
             return
         still_open = {os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()}
         for path in [path for path in self._open if os.path.realpath(path) not in still_open]:
-            if not self._writers.get(self._open[path].save) or (path.exists() and path.stat().st_size):
+            may_open = any(thread.is_alive() for thread in self._writers.get(self._open[path].save, ()))
+            if not may_open or (path.exists() and path.stat().st_size):
                 self._whole(path, self._open.pop(path))
 
     def _whole(self, path: Path, file: _File) -> None:

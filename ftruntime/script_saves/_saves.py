@@ -19,7 +19,7 @@ from ftruntime.formats import refusal
 from ._names import kind_of_file
 from ._recorder import FORMAT, Record
 
-WEIGHT_SUFFIXES: Final = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp")
+WEIGHT_SUFFIXES: Final = (".pt", ".pth", ".ckpt", ".bin", ".safetensors")  # DCP leaves empty shards
 RECORDS_NAME: Final = re.compile(r"(\d+)-(\d+)-\d+(?:\.(\d+))?\.jsonl")  # the life, rank, process and format
 
 

@@ -286,6 +286,55 @@ def test_weights_that_the_script_has_left_empty_are_no_such_mark(life):
 
 
 @pytest.mark.slow
+def test_a_shard_that_a_thread_of_dcp_leaves_empty_is_no_damage(life):
+    def save(script, is_torn):
+        writer = dcp.FileSystemWriter(f"step-{script.steps}", thread_count=32)
+        dcp.save(script.state(), storage_writer=writer, no_dist=True)
+        script.step()
+
+    assert life(save, 2, False, "{folder}") == "step-20"
+    assert not min(shard.stat().st_size for shard in Path("step-20").glob("*.distcp"))
+
+
+@pytest.mark.slow
+def test_a_folder_with_best_in_its_name_is_named_if_only_it_has_an_optimizer(life):
+    def save(script, is_torn):
+        Path("best_lr").mkdir(exist_ok=True), Path("export").mkdir(exist_ok=True)
+        torch.save(script.state(), "best_lr/ckpt.pt")
+        torch.save(script.model.state_dict(), "export/model.pt")
+        script.step()
+
+    assert life(save, 2, False, "{folder}") == "best_lr"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loads", [True, False])
+@pytest.mark.parametrize("first", ["a warm-up", "a probe"])
+def test_a_requeued_script_may_take_other_steps_before_it_continues(life, tmp_path, first, loads):
+    def requeued():
+        os.environ.update(RANK="0", WORLD_SIZE="1")
+        ResumeCheck(rule.earlier(0.0), step_count.StepCounter(), read_resumed(Path("run", RECORDS))).start()
+        script = Script(0)
+        if first == "a warm-up":
+            script.step()
+        state = torch.load("last.pt")
+        if loads:
+            script.model.load_state_dict(state["model"]), script.optimizer.load_state_dict(state["optimizer"])
+        if first == "a probe":
+            Script(0).step()
+        script.steps = 100
+        script.step()
+        in_place(script, False)
+
+    assert life(in_place, 2, False, "{file}") == "last.pt"
+    next_arguments("{file}", (), tmp_path / "run", rule := PlainScript(True, False))
+    time.sleep(0.02)  # a tick of the clock that stamps files
+    process = multiprocessing.get_context("fork").Process(target=requeued)
+    process.start(), process.join(120)
+    assert (process.exitcode, torch.load("last.pt")["step"]) == ((0, 101) if loads else (1, 20))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("loads", [True, False])
 def test_a_loaded_optimizer_without_a_count_shows_that_a_requeued_script_has_resumed(life, tmp_path, loads):
     def save(script, is_torn):
