@@ -4,6 +4,7 @@ import multiprocessing
 import random
 from contextlib import closing
 from itertools import chain, pairwise
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -319,6 +320,55 @@ def test_a_restart_skips_no_change_of_an_attribute_that_the_first_epoch_sets_too
 
     restart_and_step(job := FedJob(make, 1, 1, 10, tmp_path).run(50))
     assert job.values()[-20:] == [224] * 20
+
+
+class Edited:
+    level = 0
+
+    def __init__(self):
+        self.rows, self.order, self.size = list(ROWS), np.arange(len(ROWS)), 64
+        self.options, self.transform = {"size": 64}, SimpleNamespace(parts=[SimpleNamespace(size=64)])
+
+    def __len__(self):
+        return len(ROWS)
+
+    def __getitem__(self, index):
+        sizes = self.size + self.level + self.options["size"] + self.transform.parts[0].size
+        return 10_000 * sizes + 100 * self.rows[index] + int(self.order[index])
+
+
+class Edits(ByEpoch):
+    def __init__(self, data, edit):
+        self.data, self.edit = data, edit
+
+    def set_epoch(self, epoch):
+        if epoch:
+            exec(self.edit, {"data": self.data, "epoch": epoch, "Random": random.Random})
+
+    def rows(self):
+        return ROWS
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        "data.size += 8",
+        "data.level += 1",
+        "data.rows = Random(epoch).sample(data.rows, 40)",
+        "if epoch == 3: data.options['size'] = 224",
+        "if epoch == 3: data.transform.parts[0].size = 224",
+        "Random(epoch).shuffle(data.rows)",
+        "Random(epoch).shuffle(data.order)",
+    ],
+)
+def test_a_restart_repeats_each_change_of_the_dataset_once(edit, tmp_path, capsys):
+    def make():
+        return DataLoader(data := Edited(), 10, sampler=Edits(data, edit))
+
+    restart_and_step(job := FedJob(make, 1, 1, 10, tmp_path).run(26))
+    rows, plain = job.run(9).values(), make()
+    assert rows == [row for epoch in range(9) for row in plain.sampler.set_epoch(epoch) or chain(*plain)]
+    assert ("in place" in capsys.readouterr().err) == ("shuffle" in edit)
 
 
 @pytest.mark.parametrize("indices", [np.arange(600), torch.arange(600)], ids=["numpy", "torch"])

@@ -10,9 +10,8 @@ from __future__ import annotations
 import math
 import pickle
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -24,7 +23,6 @@ from .bookmarks import Bookmark, Bookmarks
 from .content import fingerprint
 
 _DEPTH: Final = 4  # of samplers within samplers, which may refer to each other
-_DATASET_DEPTH: Final = 2  # of objects within a dataset, as in ``subset.dataset.transform.size``
 _PLAIN: Final = frozenset({int, float, str, type(None)})
 
 
@@ -69,17 +67,6 @@ def attribute_hashes(sampler: Any, dataset: Any, depth: int = _DEPTH) -> dict[st
             found |= {f"{name}.{inner_name}": digest for inner_name, digest in inner.items()}
         else:
             found[name] = hash_of(value, dataset)
-    return found
-
-
-def attributes_in(owner: Any, depth: int = _DATASET_DEPTH) -> dict[str, Any]:
-    """Return the attributes of ``owner``, and of the objects in these, by their dotted names."""
-    found: dict[str, Any] = {}
-    with suppress(AttributeError):
-        for name, value in list(object.__getattribute__(owner, "__dict__").items()):
-            found[name] = value
-            if depth and not isinstance(value, ModuleType):
-                found |= {f"{name}.{inner}": one for inner, one in attributes_in(value, depth - 1).items()}
     return found
 
 

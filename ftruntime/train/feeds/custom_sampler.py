@@ -16,7 +16,8 @@ import numpy as np
 
 from ftruntime.protocol.errors import ConfigError
 
-from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, attributes_in, hash_of, with_plain_indices
+from ._dataset_changes import DatasetChanges
+from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of, with_plain_indices
 from ._progress import Progress
 from ._sampler_shares import AllShares, batches_of, has_length, set_epoch, with_shares
 from ._whole_batches import WholeBatches
@@ -105,7 +106,7 @@ class ReplayedOrder:
         self.of_batches = of_batches
         self.whole = whole
         self._layout: WholeBatches | None = None
-        self._replaced: dict[str, int] = {}  # the last epoch that has set each attribute of the dataset
+        self._changes = DatasetChanges(dataset, self._kind)
         if not has_length(own):
             raise self._refusal("has no length")
         self._unused = self._copy(sampler)  # the script may go on to call its own sampler's set_epoch
@@ -229,26 +230,26 @@ class ReplayedOrder:
     def _after(self, mark: EpochMark) -> _Cursor | None:
         """List the epoch of ``mark`` directly. Return the cursor after it, if the mark is confirmed."""
         cursor = _Cursor(self._copy(self._unused), mark.epoch, mark.start)
-        with suppress(Exception):  # the script's code may raise anything if it misses an epoch
-            epoch = self._next(cursor)
-            if self._mark(cursor, epoch) == mark:
-                self._keep(epoch)
-                return cursor
-        return None
+        try:
+            with self._changes.trial():
+                epoch = self._next(cursor)
+                if self._mark(cursor, epoch) != mark:
+                    raise LookupError(mark)
+        except Exception:  # the script's code too may raise anything if it misses an epoch
+            return None
+        self._keep(epoch)
+        return cursor
 
     def _mark(self, cursor: _Cursor, epoch: _Epoch) -> EpochMark | None:
         """Attributes that no epoch has changed are left out, since they may differ between processes."""
+        if (assigned := self._changes.for_mark()) is None:
+            return None
         try:
             now = attribute_hashes(cursor.sampler, self._dataset)
             changed = sorted(now.items() - self._unused_hashes.items())
             order = hash_of(epoch.places, self._dataset)
         except Exception:  # pickling may raise anything, and a restart then lists the earlier epochs
             return None
-        held = attributes_in(self._dataset)
-        assigned = [  # an object may be too large to hash, as a mapped file is
-            f"{name} = {held[name]}" if isinstance(held.get(name), int | float | str) else f"{name} of {last}"
-            for name, last in sorted(self._replaced.items())
-        ]
         return EpochMark(epoch.number, epoch.start, fingerprint([order, changed, *assigned]))
 
     @cached_property
@@ -266,17 +267,12 @@ class ReplayedOrder:
         """Return what the sampler yields in the cursor's epoch, or of ``AllShares`` its microbatches."""
         sampler = cursor.sampler
         self.dataset_epoch.number = cursor.epoch
-        before = attributes_in(self._dataset)
-        set_epoch(sampler, cursor.epoch)
-        with seeded(self.seed, cursor.epoch):
-            if isinstance(sampler, AllShares):
-                listing = sampler.microbatches()
-            else:
-                listing = [list(map(int, item)) if self.of_batches else item for item in sampler]
-        for name, value in attributes_in(self._dataset).items():
-            if value is not before.get(name):
-                self._replaced[name] = cursor.epoch
-        return listing
+        with self._changes.listing(cursor.epoch):
+            set_epoch(sampler, cursor.epoch)
+            with seeded(self.seed, cursor.epoch):
+                if isinstance(sampler, AllShares):
+                    return sampler.microbatches()
+                return [list(map(int, item)) if self.of_batches else item for item in sampler]
 
     def _advance(self, cursor: _Cursor, listing: list[Any]) -> _Epoch:
         """Move ``cursor`` past the epoch that has ``listing``, and return that epoch."""

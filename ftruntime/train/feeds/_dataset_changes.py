@@ -1,0 +1,107 @@
+"""Follows what the listings of a custom sampler do to its dataset, which all copies of the sampler share.
+
+A restart tries a marked epoch without the earlier ones (``_epoch_marks.py``). A mark can show whether that
+gives the same numbers and strings in the dataset, and they can be put back if it does not. Neither holds for
+a new object, which may be made from the last one and too large to hash, or for a change in place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import islice
+from types import ModuleType
+from typing import Any, Final
+
+import numpy as np
+
+from ftruntime.observe import say
+
+_DEPTH: Final = 2  # of objects within a dataset, as in ``subset.dataset.transform.size``
+_ENTRIES: Final = 16  # that are compared of each dict, list or array
+_PLAIN: Final = (int, float, str, type(None))
+
+
+class DatasetChanges:
+    """Watches ``dataset`` for ``sampler``, as messages name it."""
+
+    def __init__(self, dataset: Any, sampler: str) -> None:
+        self._dataset, self._sampler = dataset, sampler
+        self._assigned: set[str] = set()
+        self._can_mark = True
+        self._has_warned = False
+
+    @contextmanager
+    def listing(self, epoch: int) -> Iterator[None]:
+        """Note what the block changes, which lists ``epoch``."""
+        before = _attributes_in(self._dataset)
+        entries = {name: _entries_of(value) for name, value in before.items()}
+        yield
+        for name, value in _attributes_in(self._dataset).items():
+            if value is not before.get(name):
+                self._assigned.add(name)
+                self._can_mark &= not epoch or isinstance(value, _PLAIN)  # every start lists the first epoch
+            elif epoch and not _are_same(entries.get(name, []), _entries_of(value)):
+                self._can_mark = False
+                if isinstance(value, list | np.ndarray) and len(value) > _ENTRIES and not self._has_warned:
+                    self._has_warned = True
+                    say(
+                        f"{self._sampler} changes {name} of its dataset in place. An epoch may be listed "
+                        "twice, so rows will repeat unless the result depends only on the epoch"
+                    )
+
+    def for_mark(self) -> list[str] | None:
+        """Describe the attributes that listings have assigned, or return None if no mark can."""
+        held = _attributes_in(self._dataset)
+        plain = (name for name in sorted(self._assigned) if isinstance(held.get(name), _PLAIN))
+        return [f"{name} = {held.get(name)}" for name in plain] if self._can_mark else None
+
+    @contextmanager
+    def trial(self) -> Iterator[None]:
+        """Undo the block's assignments if it raises, since the tried epoch will be listed again."""
+        before, noted = _attributes_in(self._dataset), (set(self._assigned), self._can_mark)
+        try:
+            yield
+        except Exception:
+            now = _attributes_in(self._dataset)
+            for name, value in now.items():
+                path, _, attribute = name.rpartition(".")
+                is_own = not path or now[path] is before.get(path)  # and not of an object that goes itself
+                held = vars(now[path] if path else self._dataset)
+                if is_own and name not in before:
+                    held.pop(attribute, None)
+                elif is_own and value is not before[name]:
+                    held[attribute] = before[name]
+            self._assigned, self._can_mark = noted
+            raise
+
+
+def _attributes_in(owner: Any, depth: int = _DEPTH) -> dict[str, Any]:
+    """Return the attributes of ``owner``, and of the objects in these, by their dotted names."""
+    found: dict[str, Any] = {}
+    with suppress(AttributeError):
+        for name, value in list(object.__getattribute__(owner, "__dict__").items()):
+            found[name] = value
+            if depth and not isinstance(value, ModuleType):
+                found |= {f"{name}.{inner}": one for inner, one in _attributes_in(value, depth - 1).items()}
+    return found
+
+
+def _entries_of(value: Any) -> list[Any]:
+    """Return a few entries of a dict, a list or an array of indices, and their attributes."""
+    if isinstance(value, dict):
+        entries = list(islice(dict.values(value), _ENTRIES))
+    elif type(value) is list:
+        entries = value[:: len(value) // (_ENTRIES + 1) + 1]
+    elif type(value) is np.ndarray and value.ndim == 1 and value.dtype.kind in "iu":
+        entries = value[:: len(value) // (_ENTRIES + 1) + 1].tolist()
+    else:
+        return []
+    return entries + [inner for one in entries for inner in _attributes_in(one, 0).values()]
+
+
+def _are_same(before: list[Any], after: list[Any]) -> bool:
+    return len(before) == len(after) and all(
+        old is new or (isinstance(old, _PLAIN) and isinstance(new, _PLAIN) and old == new)
+        for old, new in zip(before, after, strict=True)
+    )
