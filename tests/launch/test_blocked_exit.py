@@ -200,16 +200,16 @@ def test_a_rank_that_cannot_exit_is_restarted_for_its_error(tmp_path, name):
 
 @pytest.mark.real_time
 @pytest.mark.parametrize(
-    ("script", "preload", "error"),
+    ("script", "error"),
     [
-        ("try:\n    train(True)\nexcept RuntimeError:\n    sys.exit(3)", "", "RuntimeError: bad luck"),
-        ("for step in job.steps(until=20):\n    sys.exit(3)", "off", "SystemExit"),
+        ("try:\n    train(True)\nexcept RuntimeError:\n    sys.exit(3)", "RuntimeError: bad luck"),
+        ("for step in job.steps(until=20):\n    sys.exit(3)", "SystemExit: 3"),
     ],
-    ids=["in a handler", "in the loop of a new interpreter"],
+    ids=["in a handler", "in the loop"],
 )
-def test_sys_exit_beside_a_thread_uses_up_the_tries(tmp_path, script, preload, error):
+def test_sys_exit_beside_a_thread_uses_up_the_tries(tmp_path, script, error):
     monitor = "threading.Thread(target=time.sleep, args=[3600]).start()\n"
-    result, failures = launch(tmp_path, monitor + script, "--max-restarts=0", FTHSDP_PRELOAD=preload)
+    result, failures = launch(tmp_path, monitor + script, "--max-restarts=0")
     assert result.returncode == 1 and [failure["code"] for failure in failures] == ["exception"]
     assert any("the job has failed" in line and error in line for line in result.stderr.splitlines()[-3:])
 
@@ -225,6 +225,36 @@ def test_slow_work_after_an_error_is_awaited(tmp_path):
 def test_a_script_that_catches_its_error_goes_on(tmp_path):
     _, failures = launch(tmp_path, GOES_ON)
     assert (tmp_path / "thread-0.done").exists() and not failures
+
+
+@pytest.mark.real_time
+def test_a_clean_exit_of_a_new_interpreter_is_no_failure(tmp_path):
+    script = """
+threading.Thread(target=lambda: (threading.main_thread().join(), time.sleep(LONG_S), done("thread"))).start()
+for step in job.steps(until=20):
+    sys.exit(0)
+"""
+    _, failures = launch(tmp_path, script, "--max-restarts=0", **COLD)
+    assert (tmp_path / "thread-0.done").exists() and not failures
+
+
+@pytest.mark.real_time
+def test_a_handler_may_wait_for_a_rank_that_evaluates_in_a_pause(tmp_path):
+    script = """
+try:
+    for step in job.steps(until=20):
+        for x in step:
+            step.backward(model(x).square().mean())
+        if step.number == 10:
+            with job.pause():
+                time.sleep(LONG_S * (rank == 0))
+            raise RuntimeError("stop early")
+except RuntimeError:
+    dist.barrier()
+    done("export")
+"""
+    result, _ = launch(tmp_path, script, "--ranks=2", "--max-restarts=0")
+    assert result.returncode == 0 and len(list(tmp_path.glob("*.done"))) == 2
 
 
 @pytest.mark.real_time

@@ -64,6 +64,8 @@ class _Rank:
         beat, advances, cleanup = self.slot.read_cleanup()
         self.cleanup_missed = self.cleanup_missed + 1 if 0 < beat == self.cleanup_beat else 0
         self.cleanup_beat = beat
+        if cleanup is None and vitals.condition is Condition.PAUSED:  # a handler may wait for its evaluation
+            cleanup = Cleanup()
         if cleanup is None or _status(self.pid)[:1] in ([], [b"Z"]):
             return vitals
         # Python runs no thread while it frees its last objects, as a process group whose destructor blocks.

@@ -2,7 +2,8 @@
 
 Had that rank exited, the launcher would have killed the others. So those in their loop are not waited for.
 Each rank that has left its loop must *wait* (``launch/ranks/_exit_watch.py``), and none may advance, for
-``timeouts.round``. A rank that runs the script's own code, as in a handler that saves, holds the clock.
+``timeouts.round``. A rank that runs the script's own code, as in a handler that saves, holds the clock. So
+does one in ``job.pause()``, since the others may have left their loop by an exception that they will catch.
 
 The replica's failure is then the error, and uses up a retry. It is the error too if another rule ends the
 replica for taking too long, as that of the full limit does when a handler hangs, or that of

@@ -104,9 +104,6 @@ class FailureReport:
 
     def raised(self, error: BaseException | None, may_be_caught: bool) -> None:
         """Show the launcher ``error`` now, since the script's cleanup may keep this process from exiting."""
-        # Python hides a ``sys.exit`` that passes no handler.
-        if error is None and not (may_be_caught or exit_watch.has_ended):
-            error = SystemExit("the script has exited within its loop")
         if isinstance(error, SystemExit):
             if error.code != AGAIN:
                 exit_watch.failed(error, has_ended=bool(error.code))
