@@ -60,7 +60,8 @@ def run_schedules(
     replicas that are lost in one step.
 
     Without ``max_step``, the faults lie in the first six steps, and the fixtures spread them over the whole
-    script. Raises ScheduleError for other ``kinds``."""
+    script. A filter sees them before that, so give ``max_step`` if it must hold for the faults that run.
+    Raises ScheduleError for other ``kinds``."""
     names = list(kinds)
     refuse_unknown(names, DRAWN_KINDS, "kinds: ", "a kind of fault that is drawn for a real job")
     if not families_for(shape, names):
