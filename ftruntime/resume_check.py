@@ -8,8 +8,8 @@
     anything else, unless rank 0 has resumed                           has begun anew
 
 One that has begun anew trains on, and is stopped only when it is about to replace or delete a checkpoint of
-its earlier training. That step may have been a warm-up, or a probe's. So it has resumed too once the weights
-of an optimizer are in the files that ``--resume`` names.
+its earlier training. That step may have been a warm-up, or a probe's. So with ``--resume`` it has resumed too
+once an optimizer's count exceeds its steps, and its weights are in a saved file that the script has read.
 
 Before its first step it may tidy up, so such files are kept, and put back if it is stopped.
 Saves to an object store cannot be seen, so it is stopped at once if it had saved several times.
@@ -63,6 +63,7 @@ class ResumeCheck(FileWatch):
         self._is_guarding = earlier.must_resume
         self._is_decided = False
         self._read: list[Path] = []
+        self._steps = WeakKeyDictionary[Any, int]()  # of each optimizer since the verdict
         self._judged = WeakKeyDictionary[Any, int]()  # how many files were read when it was last looked for
         self._small: dict[Path, bytes] = {}
         self._kept = KeptFiles()
@@ -207,7 +208,10 @@ class ResumeCheck(FileWatch):
         self._settle_kept()
 
     def _decide_again(self, optimizer: Any) -> None:
-        """Look for the weights of each optimizer at its first step after a read of the checkpoint."""
+        """Look for the weights of an optimizer that has loaded its state, once after each read of a file."""
+        steps = self._steps[optimizer] = self._steps.get(optimizer, 0) + 1
+        if (own_count(optimizer) or 0) <= steps:
+            return
         if self._judged.get(optimizer) != len(self._read) and STATE_MAKER not in callers():
             self._judged[optimizer] = len(self._read)
             if _written_at(

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from ._names import DRAFT, kind_of_file, step_in_name
 from ._recorder import Resumed
-from ._saves import File, Save, is_cut_off, read_saves
+from ._saves import WEIGHT_SUFFIXES, File, Save, is_cut_off, read_saves
 
 COMPARED_SAVES: Final = 16  # earlier ones, by which a save's files are judged
 FIRST_READ_BYTES: Final = 32 << 10  # of each rank's records, so that an old job restarts as fast as a new one
@@ -122,6 +122,8 @@ def _without_best(saves: list[Save], only_file: bool) -> list[Save]:
     files = [file for save in saves for file in save.files]
     holders = [file for file in files if file.has_optimizer]
     is_run = bool(holders) and all("best" in file.path.parent.name for file in holders)
+    others = (file for file in files if file.begun.is_binary and not _is_best(file))
+    is_run &= all(file.path.suffix in WEIGHT_SUFFIXES for file in others)  # DCP and pickle hide an optimizer
     is_checkpoint = is_run or (only_file and any(map(_is_best, holders)))
     if is_checkpoint or not any(_may_hold_weights([file]) for file in files if not _is_best(file)):
         return saves

@@ -317,10 +317,10 @@ class SaveRecorder:
         """Record as whole the files that this process has closed. A thread's may be yet to be opened."""
         if not self._open:
             return
+        written = {path for path in self._open if _size(path) > 0}  # first, since a thread may open one now
         still_open = {os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()}
         for path in [path for path in self._open if os.path.realpath(path) not in still_open]:
-            may_open = any(thread.is_alive() for thread in self._writers.get(self._open[path].save, ()))
-            if not may_open or (path.exists() and path.stat().st_size):
+            if not self._writers.get(self._open[path].save) or path in written:
                 self._whole(path, self._open.pop(path))
 
     def _whole(self, path: Path, file: _File) -> None:

@@ -286,14 +286,23 @@ def test_weights_that_the_script_has_left_empty_are_no_such_mark(life):
 
 
 @pytest.mark.slow
-def test_a_shard_that_a_thread_of_dcp_leaves_empty_is_no_damage(life):
+def test_a_shard_that_dcp_leaves_empty_is_no_damage(life):
     def save(script, is_torn):
-        writer = dcp.FileSystemWriter(f"step-{script.steps}", thread_count=32)
-        dcp.save(script.state(), storage_writer=writer, no_dist=True)
+        by_dcp(script, is_torn)
+        Path(f"step-{script.steps}/__1_0.distcp").write_bytes(b"")  # as a rank without items does
         script.step()
 
     assert life(save, 2, False, "{folder}") == "step-20"
-    assert not min(shard.stat().st_size for shard in Path("step-20").glob("*.distcp"))
+
+
+@pytest.mark.slow
+def test_the_folder_best_is_not_named_in_place_of_a_checkpoint_of_dcp(life):
+    def save(script, is_torn):
+        Path("best").mkdir(exist_ok=True)
+        by_dcp(script, is_torn), torch.save(script.state(), "best/model.pt")
+        script.step()
+
+    assert life(save, 2, False, "{folder}") == "step-20"
 
 
 @pytest.mark.slow
@@ -308,7 +317,7 @@ def test_a_folder_with_best_in_its_name_is_named_if_only_it_has_an_optimizer(lif
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loads", [True, False])
+@pytest.mark.parametrize("loads", [True, False], ids=["loads", "takes only the weights"])
 @pytest.mark.parametrize("first", ["a warm-up", "a probe"])
 def test_a_requeued_script_may_take_other_steps_before_it_continues(life, tmp_path, first, loads):
     def requeued():
@@ -318,8 +327,9 @@ def test_a_requeued_script_may_take_other_steps_before_it_continues(life, tmp_pa
         if first == "a warm-up":
             script.step()
         state = torch.load("last.pt")
+        script.model.load_state_dict(state["model"])
         if loads:
-            script.model.load_state_dict(state["model"]), script.optimizer.load_state_dict(state["optimizer"])
+            script.optimizer.load_state_dict(state["optimizer"])
         if first == "a probe":
             Script(0).step()
         script.steps = 100
