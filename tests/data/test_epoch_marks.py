@@ -2,6 +2,7 @@
 
 import multiprocessing
 import random
+import weakref
 from contextlib import closing
 from itertools import chain, pairwise
 from types import SimpleNamespace
@@ -322,12 +323,18 @@ def test_a_restart_skips_no_change_of_an_attribute_that_the_first_epoch_sets_too
     assert job.values()[-20:] == [224] * 20
 
 
+class UserSettings(dict):
+    pass
+
+
 class Edited:
     level = 0
 
     def __init__(self):
         self.rows, self.order, self.size = list(ROWS), np.arange(len(ROWS)), 64
         self.options, self.transform = {"size": 64}, SimpleNamespace(parts=[SimpleNamespace(size=64)])
+        self.settings = UserSettings()
+        self.proxy = weakref.proxy(self.settings)
 
     def __len__(self):
         return len(ROWS)

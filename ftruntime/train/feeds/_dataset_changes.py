@@ -2,7 +2,8 @@
 
 A restart tries a marked epoch without the earlier ones (``_epoch_marks.py``). A mark can show whether that
 gives the same numbers and strings in the dataset, and they can be put back if it does not. Neither holds for
-a new object, which may be made from the last one and too large to hash, or for a change in place.
+a new object, which may be made from the last one and too large to hash, or for a change in place. That
+shows only in a few entries of each dict, list and array of indices, since a dataset may be of any size.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class DatasetChanges:
                 self._can_mark &= not epoch or isinstance(value, _PLAIN)  # every start lists the first epoch
             elif epoch and not _are_same(entries.get(name, []), _entries_of(value)):
                 self._can_mark = False
-                if isinstance(value, list | np.ndarray) and len(value) > _ENTRIES and not self._has_warned:
+                if not self._has_warned and _has_other_rows(value, entries.get(name, [])):
                     self._has_warned = True
                     say(
                         f"{self._sampler} changes {name} of its dataset in place. An epoch may be listed "
@@ -89,7 +90,7 @@ def _attributes_in(owner: Any, depth: int = _DEPTH) -> dict[str, Any]:
 
 def _entries_of(value: Any) -> list[Any]:
     """Return a few entries of a dict, a list or an array of indices, and their attributes."""
-    if isinstance(value, dict):
+    if issubclass(type(value), dict):  # a proxy of one would pass isinstance
         entries = list(islice(dict.values(value), _ENTRIES))
     elif type(value) is list:
         entries = value[:: len(value) // (_ENTRIES + 1) + 1]
@@ -105,3 +106,10 @@ def _are_same(before: list[Any], after: list[Any]) -> bool:
         old is new or (isinstance(old, _PLAIN) and isinstance(new, _PLAIN) and old == new)
         for old, new in zip(before, after, strict=True)
     )
+
+
+def _has_other_rows(value: Any, entries: list[Any]) -> bool:
+    """Return whether a long list or array has other entries now, and not only other attributes in them."""
+    own = _ENTRIES // 2  # it has at least so many before their attributes
+    is_long = isinstance(value, list | np.ndarray) and len(value) > _ENTRIES
+    return is_long and not _are_same(entries[:own], _entries_of(value)[:own])
