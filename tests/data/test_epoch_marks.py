@@ -205,11 +205,12 @@ def test_a_run_that_begins_in_a_late_epoch_warms_up_without_a_seek():
     assert old.feeds[0][0].warm_up_ledger(old.ledger) == old.ledger
 
 
-def test_a_sampler_that_raises_after_the_last_epoch_that_the_script_trains_ends_nothing():
-    class Finite(ByEpoch):
-        def rows(self):
-            return [ROWS][self.epoch]
+class Finite(ByEpoch):
+    def rows(self):
+        return [ROWS][self.epoch]
 
+
+def test_a_sampler_that_raises_after_the_last_epoch_that_the_script_trains_ends_nothing():
     loader = DataLoader(ROWS, batch_sampler=BatchSampler(Finite(), 10, False), num_workers=1)
     with closing(FedJob(lambda: loader, 1, samples=10)) as job:
         assert job.run(4).values() == list(ROWS)
