@@ -65,7 +65,6 @@ class CaseOutcome(NamedTuple):
     run: Run
     verdict: Verdict
     own_error: str = ""  # The verdict is then empty.
-    doubt: str = ""  # as in ``FailedCase``
 
     @property
     def aspects(self) -> frozenset[Aspect]:
@@ -317,6 +316,7 @@ class CrashTest:
         """
         failed: dict[frozenset[tuple[Aspect, str]], CaseOutcome] = {}
         alike: dict[frozenset[tuple[Aspect, str]], list[str]] = defaultdict(list)
+        doubts: dict[frozenset[tuple[Aspect, str]], str] = {}
         broken: list[set[object]] = []
         seen: dict[Case, object] = {}
         skipped = 0
@@ -350,8 +350,9 @@ class CrashTest:
                         failed[outcome.symptoms] = outcome
                     else:
                         outcome.run.discard()
-            for symptoms in list(failed)[:SHRUNK]:
-                failed[symptoms] = failed[symptoms] if menu is None else self._shrunk(failed[symptoms], menu)
+            if menu is not None:
+                for symptoms in list(failed)[:SHRUNK]:
+                    failed[symptoms], doubts[symptoms] = self._shrunk(failed[symptoms], menu)
         finally:
             if skipped:
                 why = "they would fail in the same way"
@@ -361,7 +362,7 @@ class CrashTest:
                 self.report.failures[-1].alike = [
                     case for case in alike[symptoms] if case != outcome.describe()
                 ]
-                self.report.failures[-1].doubt = outcome.doubt
+                self.report.failures[-1].doubt = doubts.get(symptoms, "")
                 self.report.failed |= outcome.aspects
 
     def _recoveries(self, case: Case) -> set[object]:
@@ -421,7 +422,8 @@ class CrashTest:
         counts = ", ".join(f"{n} step{'s' * (n > 1)} {what}" for what, n in steps.items() if n)
         return f"passed ({counts})" if counts else "passed"
 
-    def _shrunk(self, outcome: CaseOutcome, menu: Menu) -> CaseOutcome:
+    def _shrunk(self, outcome: CaseOutcome, menu: Menu) -> tuple[CaseOutcome, str]:
+        """Return the outcome of the simplest case that fails alike, and any doubt that it fails again."""
         self._say(f"shrinking the failed case to a simpler one: {describe(outcome.case)}")
         first = outcome
         tried = {outcome.case}
@@ -433,14 +435,14 @@ class CrashTest:
             if (simpler := self.try_case(case)).symptoms == outcome.symptoms:
                 outcome = simpler
         if outcome is first:
-            return outcome
+            return outcome, ""
 
         def fails_again(again: Case) -> bool:
             return self.try_case(again).symptoms == first.symptoms
 
         # The simpler case may have failed by an accident of timing.
         kept, doubt = confirmed((outcome.case, first.case), fails_again)
-        return (outcome if kept == outcome.case else first)._replace(doubt=doubt)
+        return outcome if kept == outcome.case else first, doubt
 
     def _fail(self, what: str, findings: list[Finding], run: Run, case: Case = ()) -> None:
         chart = chart_of(run, self.judge.expected, findings) if case else []

@@ -31,5 +31,5 @@ def test_a_simpler_case_must_fail_again(failures, printed, is_doubted, tmp_path)
 
     test = SimpleNamespace(try_case=try_case, _say=print)
     menu = SimpleNamespace(simpler=lambda case: [EARLY])
-    outcome = CrashTest._shrunk(test, try_case(LATE), menu)
-    assert (outcome.case, bool(outcome.doubt)) == (printed, is_doubted)
+    outcome, doubt = CrashTest._shrunk(test, try_case(LATE), menu)
+    assert (outcome.case, bool(doubt)) == (printed, is_doubted)
