@@ -98,8 +98,7 @@ class Course(msgspec.Struct, frozen=True):
 
     @property
     def last_third(self) -> int:
-        """The first step of the last third."""
-        return min(-(-2 * self.steps // 3), self.steps - 1)
+        return _last_third(self.steps)
 
     def can_meet(self) -> list[Situation]:
         replicas = self.shape.replicas
@@ -120,9 +119,17 @@ class Injection(NamedTuple):
     step: int
 
 
-def unmet_line(counts: Mapping[str, int]) -> list[str]:
-    """Return one line that names the situations with a count of 0, or says that there is none."""
-    unmet = [Situation(name).words for name, count in counts.items() if not count]
+def _last_third(steps: int) -> int:
+    """Return the first step of the last third."""
+    return min(-(-2 * steps // 3), steps - 1)
+
+
+def unmet_line(counts: Mapping[str, int], steps: int = 0) -> list[str]:
+    """Return one line that names the situations with a count of 0, or says that there is none. ``steps`` is
+    the script's length, if that is known."""
+    where = {Situation.LATE_FAULT: f", from step {_last_third(steps)} on"} if steps else {}
+    missed = (Situation(name) for name, count in counts.items() if not count)
+    unmet = [each.words + where.get(each, "") for each in missed]
     if unmet:
         return [f"Situations not met ({len(unmet)} of {len(counts)}): {'; '.join(unmet)}"]
     return [f"Situations met: all {len(counts)} that this job can meet"] if counts else []

@@ -189,6 +189,7 @@ def test_a_job_is_told_only_of_situations_that_it_can_meet():
     assert alone.can_meet() == [S.LOST_AFTER_VOTE, S.LOST_IN_START, S.LATE_FAULT]
     (line,) = unmet_line(dict.fromkeys(alone.can_meet(), 1) | {"late_fault": 0})
     assert "1 of 3" in line and line.endswith(f": {S.LATE_FAULT.words}")
+    assert unmet_line({"late_fault": 0}, steps=20)[0].endswith("from step 14 on")
 
 
 @pytest.mark.parametrize(("replicas", "ranks", "steps"), [(1, 1, 6), (2, 16, 8), (3, 1, 12), (5, 2, 100)])
