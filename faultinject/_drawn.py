@@ -72,6 +72,8 @@ def draw_schedule(seed: int, course: Course, kinds: Collection[str], max_faults:
     r = Random(seed)
     if not seed or r.random() < AIMED_SHARE:  # every search begins with the seed 0
         aimed = aim_at(r.choice(list(Situation)) if seed else Situation.REPLICA_AWAY, course, r, kinds)
+        if not (seed or isinstance(course, Bounded)):  # the later a recovery, the more state it can lose
+            aimed = tuple(replace(one, step=max(one.step, course.steps - RETURN_STEPS)) for one in aimed)
         if 0 < len(aimed) <= max_faults:
             return (*aimed, *_beside(r, aimed[0].step, course.shape, kinds))[:max_faults]
     families = families_for(course.shape, list(kinds))

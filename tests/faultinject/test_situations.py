@@ -13,6 +13,7 @@ from hypothesis.database import InMemoryExampleDatabase
 from emulator.rehearsal.faults import RECOVERED_STEP, draw_faults, spread_out
 from faultinject import JobShape, Schedule, ScheduleError, check, dumps, kind_of
 from faultinject._aims import aim_at, aimed_at
+from faultinject._drawn import draw_schedule
 from faultinject._situations import TABLE, Course, Injection, Recogniser, unmet_line
 from faultinject._situations import Situation as S
 from faultinject.live.effects import NETWORK_KINDS, STORE_KINDS
@@ -182,6 +183,12 @@ def test_a_log_shows_exactly_its_situations(name):
 
 def test_every_situation_has_a_row_and_a_log():
     assert set(TABLE) == set(S) == set().union(*(expected for _, _, expected in CASES.values()))
+
+
+@pytest.mark.parametrize(("steps", "step"), [(6, 1), (20, 15), (1000, 995)])
+def test_the_first_example_of_every_search_loses_a_replica_as_late_as_it_can_return(steps, step):
+    course = Course(JobShape(replicas=3, ranks_per_replica=1), steps)
+    assert [fault.step for fault in draw_schedule(0, course, ["crash"], 3)] == [step]
 
 
 def test_a_job_is_told_only_of_situations_that_it_can_meet():
