@@ -122,7 +122,7 @@ def _without_best(saves: list[Save], only_file: bool) -> list[Save]:
     files = [file for save in saves for file in save.files]
     holders = [file for file in files if file.has_optimizer]
     is_run = bool(holders) and all("best" in file.path.parent.name for file in holders)
-    others = (file for file in files if file.begun.is_binary and not _is_best(file))
+    others = (file for file in files if _may_hold_weights([file]) and not _is_best(file))
     is_run &= all(file.path.suffix in WEIGHT_SUFFIXES for file in others)  # DCP and pickle hide an optimizer
     is_checkpoint = is_run or (only_file and any(map(_is_best, holders)))
     if is_checkpoint or not any(_may_hold_weights([file]) for file in files if not _is_best(file)):

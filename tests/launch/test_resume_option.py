@@ -311,6 +311,7 @@ def test_a_folder_with_best_in_its_name_is_named_if_only_it_has_an_optimizer(lif
         Path("best_lr").mkdir(exist_ok=True), Path("export").mkdir(exist_ok=True)
         torch.save(script.state(), "best_lr/ckpt.pt")
         torch.save(script.model.state_dict(), "export/model.pt")
+        Path("export/loss.pkl").write_bytes(pickle.dumps(1))
         script.step()
 
     assert life(save, 2, False, "{folder}") == "best_lr"
