@@ -65,17 +65,17 @@ def figure(page: str, row: str, column: int) -> float:
 
 
 def step_cost_seconds(row: str) -> float:
-    return figure(GPU_STEP, row, 4) / 1000
+    return figure(GPU_STEP, row, 2) / 1000
 
 
 def commit_seconds(example: Example) -> float:
     """Return the fixed cost of a step. The part that one replica also pays grows with the tensors."""
-    alone_s = step_cost_seconds("DDP, 288 tensors")
-    return step_cost_seconds("DDP, as two replicas") + alone_s * (example.tensors / MEASURED_TENSORS - 1)
+    alone_s = step_cost_seconds("DDP with one replica")
+    return step_cost_seconds("DDP with two replicas") + alone_s * (example.tensors / MEASURED_TENSORS - 1)
 
 
 def distant_store_seconds() -> float:
-    return step_cost_seconds("DDP, with the store 30 ms away") - step_cost_seconds("DDP, 288 tensors")
+    return step_cost_seconds("DDP with a store 30 ms away") - step_cost_seconds("DDP with one replica")
 
 
 def start_seconds(job: PlannedJob) -> float:
