@@ -273,11 +273,16 @@ class Judge:
         """Note that the running process has looked at ``path``, which may be in a damaged checkpoint."""
         if any(save.backup and path.startswith(f"{save.files}/") for save in self.damaged):
             for rank in self.cluster.living_ranks():
-                if rank.process is kernel.process and not (rank.has_met_damage or self.account.has_quorum()):
+                if rank.process is kernel.process and not (rank.has_met_damage or self._is_state_held()):
                     rank.has_met_damage = True
                     # With that setting, the operator has given the checkpoint up in advance.
                     self.account.is_state_lost |= self.history.settings.get("on_unreadable") == "skip"
                     self.faults.charge(costs.ROLLBACK, range(self.cluster.launch.replicas))
+
+    def _is_state_held(self) -> bool:
+        """Whether the job needs no checkpoint. Replicas that have finished and exited hold no state."""
+        has_ended = bool(self._exports) and not any(rank.has_trained for rank in self.cluster.living_ranks())
+        return self.account.has_quorum() and not has_ended
 
     def _has_lost_its_origin(self, rank: Rank) -> bool:
         """Whether ``tell go-back`` has overtaken a rank that was to resize the job from a later step."""
