@@ -31,6 +31,7 @@ WARM_UP_STEPS: Final = 3
 STEP_SLACK_S: Final = 0.2  # for the all-reduce and the commit
 FTAR_POLLS_S: Final = 0.5  # added to that, because the simulator slows FTAR's polling down
 RECONNECT_S: Final = 3.0  # an outage of the store is over only when all have connected again
+LINGER_S: Final = 120.0  # for so long, replicas with the last state wait for one that is away
 END_S: Final = 5.0  # for a script's export, and the exits of all processes
 SILENT_STALL_S: Final = 20.5  # a commit waits half a second for the silent replica, and the next round 20
 SECOND_FAULT_S: Final = 10.0  # until a replica that does not answer the abort of a round is left out

@@ -83,7 +83,7 @@ class Judge:
         self._witnesses: dict[int, Witness] = {}
         self._exports: dict[Rank, State] = {}
         self._mains: list[Rank] = []
-        self._submitted_s = self._replaced_s = 0.0
+        self._submitted_s = self._replaced_s = self._exported_s = 0.0
         self._disk_s = 0.0  # of all stores, up to the last commit
         self._old_commit: Commit | None = None
         self._unsaved_since = 0.0, 0  # a time, and the step then
@@ -273,16 +273,19 @@ class Judge:
         """Note that the running process has looked at ``path``, which may be in a damaged checkpoint."""
         if any(save.backup and path.startswith(f"{save.files}/") for save in self.damaged):
             for rank in self.cluster.living_ranks():
-                if rank.process is kernel.process and not (rank.has_met_damage or self._is_state_held()):
+                if rank.process is kernel.process and not (rank.has_met_damage or self._has_source(rank)):
                     rank.has_met_damage = True
                     # With that setting, the operator has given the checkpoint up in advance.
                     self.account.is_state_lost |= self.history.settings.get("on_unreadable") == "skip"
                     self.faults.charge(costs.ROLLBACK, range(self.cluster.launch.replicas))
 
-    def _is_state_held(self) -> bool:
-        """Whether the job needs no checkpoint. Replicas that have finished and exited hold no state."""
-        has_ended = bool(self._exports) and not any(rank.has_trained for rank in self.cluster.living_ranks())
-        return self.account.has_quorum() and not has_ended
+    def _has_source(self, rank: Rank) -> bool:
+        """Whether other replicas must give ``rank`` the state. At the job's end they may exit, but must first
+        wait for a replica that has missed the last step."""
+        account = self.account
+        has_ended = bool(self._exports) and not any(one.has_trained for one in self.cluster.living_ranks())
+        have_waited = self._exported_s >= account.committed_s + costs.LINGER_S
+        return account.has_quorum() and not (has_ended and (rank.replica in account.trainers or have_waited))
 
     def _has_lost_its_origin(self, rank: Rank) -> bool:
         """Whether ``tell go-back`` has overtaken a rank that was to resize the job from a later step."""
@@ -291,7 +294,7 @@ class Judge:
         return is_resized and is_starting and bool(self.witness.ordered)
 
     def exported(self, rank: Rank, state: State, is_main: bool) -> None:
-        self._exports[rank] = state
+        self._exports[rank], self._exported_s = state, kernel.now
         self._mains += [rank] if is_main else []
 
     def sent_back(self) -> None:
