@@ -50,7 +50,9 @@ def _needed_by_trainer(run: Run, before: Step, step: Step) -> tuple[int, str]:
     before the restart, and ``step`` is its first step after the restart.
     """
     so_far = run.submissions[: step.submission + 1]
-    targets = [each.sent_back for each in so_far if each.sent_back is not None]
+    # An order to go back to a step that the job had not reached must have come after this restart.
+    ordered = (each.sent_back for each in so_far if each.sent_back is not None)
+    targets = [target for target in ordered if target <= before.number + 1]
     if targets and step.number <= before.number:  # a submission that has lost nothing may precede the order
         return min(targets), f"it was sent back only to step {min(targets)}"
     between = so_far[before.submission :]

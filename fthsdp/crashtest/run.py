@@ -25,6 +25,7 @@ class Submission:
     doubtful:  the first step whose Trainer checkpoint may be unusable after damage or a move; 0 for none
     new_store: the job's folder had no store when it began, so it cannot know of earlier, unsaved steps
     stopped:   an operator has stopped it
+    stop_due:  it ended before the step of that stop, so the order stands for the next submission
     hasty:     after a preemption notice, it exited in less than half of the grace period
     sent_back: the step to which an operator has sent the job back, while it ran or after its exit
     skipped:   the step whose samples an operator has ordered to be skipped
@@ -43,6 +44,7 @@ class Submission:
     sent_back: int | None = None
     skipped: int | None = None
     checks: list[str] = field(default_factory=list)
+    stop_due: bool = False
 
     def has(self, kinds: type | UnionType) -> bool:
         return any(isinstance(fault, kinds) for fault in self.struck)

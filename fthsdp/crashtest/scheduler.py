@@ -312,7 +312,7 @@ class Scheduler:
     def _prepare_next(self, last: Submission) -> Submission:
         """Return the record of the next submission. First end any ongoing faults, and damage or move the
         checkpoints or the job's folder as the faults of the ``last`` submission require."""
-        following = Submission()
+        following = Submission(stopped=last.stop_due)
         for marker in struck_file(self._run.folder, 0).parent.iterdir():
             os.utime(marker, (0, 0))
         self._repair()

@@ -244,6 +244,14 @@ def test_order_to_go_back_must_be_obeyed(judged):
     assert "does not go back to step 2" in finding.text
 
 
+@pytest.mark.parametrize(("resumed", "holds"), [(2, True), (0, False)])
+def test_a_rollback_before_an_order_to_go_back_is_judged_by_the_checkpoints(judged, resumed, holds):
+    records = [*steps(range(4)), Saved(step=2), STRUCK, *again_from(resumed)]
+    submissions = Submission(137, [KILLED]), Submission(sent_back=6)
+    findings = judged(records, *submissions).findings
+    assert (Aspect.LOSS not in [finding.aspect for finding in findings]) == holds
+
+
 @pytest.mark.parametrize(("gap", "text"), [(1, None), (0, "was told to skip"), (2, "skips samples 5 to 6")])
 def test_exactly_the_ordered_samples_are_skipped(judged, gap, text):
     how = {"submission": 1, "branch": "b"}

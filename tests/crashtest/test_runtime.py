@@ -12,6 +12,7 @@ import pytest
 from fthsdp.crashtest.faults import read_case
 from fthsdp.crashtest.job import CrashTestJob
 from fthsdp.crashtest.session import CrashTest
+from tests.timeouts import unless_starved
 
 from .test_kinds import at
 
@@ -45,6 +46,7 @@ def check(test, faults):
     findings = "\n".join(map(str, outcome.verdict.findings))
     assert not findings, f"{findings}\n{outcome.run.output.read_text()}"
     assert not outcome.run.idle
+    return outcome.run
 
 
 @pytest.fixture(scope="module")
@@ -56,6 +58,14 @@ def defaults(crashtest, tmp_path_factory):
 @pytest.mark.parametrize("case", CASES)
 def test_a_job_trains_the_same_through(defaults, case):
     check(defaults, CASES[case])
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("order", ["stop", "skip"])
+def test_a_stop_that_a_preemption_overtakes_does_not_end_the_test(defaults, order):
+    run = check(defaults, [at(7, "order", replica=0, order=order), at(7, "notice")])
+    with unless_starved():  # ``fthsdp tell`` must reach the job while its step waits
+        assert [each.stop_due for each in run.submissions] == [True, False, False]
 
 
 @pytest.fixture(scope="module")
