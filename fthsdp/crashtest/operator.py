@@ -105,7 +105,8 @@ class Operator:
         state = status.get("status")
         wanted = ("ended", "stopped") if present.status == 0 else ("ended", "stopped", "dead")
         self._check(state in wanted, f"after the job's exit with {present.status}, its status is {state}")
-        if present.stopped and status.get("stops_after") is not None:
+        has_other_fault = any(not isinstance(fault, v.Order) for fault in present.struck)
+        if present.stopped and has_other_fault and status.get("stops_after") is not None:
             present.stop_due = not status["finished"]
         if present.has(OF_NODES):
             self._check_hosts(status)

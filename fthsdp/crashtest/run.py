@@ -24,8 +24,8 @@ class Submission:
     damaged:   a checkpoint was damaged before the submission began
     doubtful:  the first step whose Trainer checkpoint may be unusable after damage or a move; 0 for none
     new_store: the job's folder had no store when it began, so it cannot know of earlier, unsaved steps
-    stopped:   an operator has stopped it
-    stop_due:  it ended before the step of that stop, so the order stands for the next submission
+    stopped:   an operator has told the job to stop, during this submission or in vain during the last
+    stop_due:  another fault ended it before the step of that stop, so the order stands in its store
     hasty:     after a preemption notice, it exited in less than half of the grace period
     sent_back: the step to which an operator has sent the job back, while it ran or after its exit
     skipped:   the step whose samples an operator has ordered to be skipped

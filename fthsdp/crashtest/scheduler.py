@@ -329,6 +329,7 @@ class Scheduler:
                 self._job_folder = old.with_name(f"job-{len(self._run.submissions)}")
                 self._more_options = next_folder(old, self._job_folder, change)
                 self._parent_job = old
+                following.stopped &= change == "moved"  # a new store has no orders
                 following.doubtful = step_of(recorded[-1]) + 1  # a newer one may still lack its marker
             elif isinstance(fault, v.CheckpointDamaged) and (file := self._newest_file(fault.position)):
                 self._damage = Damage(file, fault)
