@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import weakref
 from collections.abc import Callable, Iterator
@@ -14,6 +13,7 @@ from torch._subclasses import FakeTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
+from .. import _heap
 from ..timing.recording import LAUNCH
 from ..timing.work import Work
 from .calls import leaves
@@ -56,10 +56,10 @@ def watch_optimizers(machine: Machine) -> None:
 
 def _name_weights(machine: Machine, frozen_only: bool) -> None:
     """Label the GPU memory of parameters that no optimizer has labelled, for the memory report. They are
-    found with ``gc.get_objects``."""
+    found on the heap."""
     with PlainTorch():
         # ``isinstance`` would wake up lazy proxies of other libraries.
-        for weight in [each for each in gc.get_objects() if issubclass(type(each), Tensor)]:
+        for weight in [each for each in _heap.get_objects() if issubclass(type(each), Tensor)]:
             if isinstance(weight, torch.nn.Parameter) and not (frozen_only and weight.requires_grad):
                 for part in _local_parts(weight):
                     if part.is_cuda:

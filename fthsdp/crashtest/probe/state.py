@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, dataloader
 
+from emulator import _heap
+
 from ..records import Summary, Update
 from ._precision import is_narrow, updates_narrow
 from .copies import in_script, is_of_script, is_readable
@@ -280,7 +282,7 @@ def _submodules(root: nn.Module | None) -> list[tuple[str, nn.Module]]:
 def _root_modules() -> list[nn.Module]:
     """Return the modules of this process that are part of no other module."""
     gc.collect()
-    modules = list(filter(_is_module, gc.get_objects()))
+    modules = list(filter(_is_module, _heap.get_objects()))
     children = {id(child) for module in modules for child in module.children()}
     return [module for module in modules if id(module) not in children]
 
