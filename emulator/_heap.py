@@ -18,4 +18,7 @@ def get_objects() -> list[Any]:
     fill = map(found.extend, starmap(gc.get_objects, [()]))
     others = compress(found, map(operator.is_not, map(type, found), repeat(tuple)))
     clear = starmap(found.clear, [()])
-    return list(chain(fill, others, clear))[1:-1]  # ``fill`` and ``clear`` each yield None
+    kept = list(chain(fill, others, clear))
+    result = kept[1:-1]  # ``fill`` and ``clear`` each yield None
+    kept.clear()  # it has found itself, and that cycle would keep every tensor alive
+    return result

@@ -2,6 +2,7 @@
 
 import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -38,3 +39,15 @@ def test_the_plain_search_breaks_that_thread():
     except SystemError:
         return
     pytest.skip("this Python hides unfinished tuples from gc.get_objects")
+
+
+def test_a_search_keeps_no_object_alive():
+    gc.disable()
+    try:
+        found = threading.Event()
+        reference = weakref.ref(found)
+        _heap.get_objects()
+        del found
+        assert reference() is None
+    finally:
+        gc.enable()
