@@ -1,5 +1,0 @@
-"""A compatibility alias for ``fthsdp.cli``, which implements the command line."""
-
-from fthsdp.cli import main
-
-__all__ = ["main"]
