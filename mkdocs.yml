@@ -148,5 +148,5 @@ nav:
           - emulator/timing/README.md
           - fthsdp/crashtest/README.md
           - fthsdp/validate/README.md
-          - fthsdp/selftest/museum/README.md
-          - emulator/museum/README.md
+          - tests/tools/museum/README.md
+          - tests/tools/emulator_museum/README.md

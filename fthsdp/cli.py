@@ -87,12 +87,6 @@ GROUPS: dict[str, dict[str, Command]] = {
     },
     "Test fthsdp itself": {
         "fuzz": Command("fthsdp.selftest.fuzz.command:fuzz", "Fuzz the protocol with random faults."),
-        "explore": Command(
-            "fthsdp.selftest.explore.command:explore", "Model-check the protocol on a small job."
-        ),
-        "mutants": Command(
-            "fthsdp.selftest.mutants.command:hunt_all", "Mutation-test the fuzzer and the model checker."
-        ),
         "conformance": Command(
             "fthsdp.commands.conformance:conformance", "Compare reports of pytest --pyargs conformance."
         ),

@@ -1,6 +1,6 @@
-"""Worker processes for ``fuzz``, ``validate`` and ``mutants``: on this machine, or on a Ray cluster.
+"""Worker processes for ``fuzz``, ``validate`` and the mutants: on this machine, or on a Ray cluster.
 
-This file must not import the protocol: a worker of ``mutants`` must mutate the protocol before importing it.
+This file must not import the protocol: a mutant's worker must change the protocol before importing it.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fthsdp.selftest.mutants.table import ROOT, mutants
+from tests.tools.mutants.table import ROOT, mutants
 
 from . import gate
 from .order import dealt, used_seconds

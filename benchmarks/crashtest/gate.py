@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
-from fthsdp.selftest.mutants.table import ROOT, bent_sources, mutants
 from tests.gate import TABLE
+from tests.tools.mutants.table import ROOT, bent_sources, mutants
 
 FOLDERS = ("fthsdp", "ftruntime", "emulator", "faultinject", "conformance", "tests", "benchmarks")
 MUTANTS = {mutant.name: mutant for mutant in mutants("runtime.toml")}

@@ -1,4 +1,4 @@
-"""Plants each bug of fthsdp/selftest/mutants/scale.toml, and sees whether ``fthsdp run`` finds it.
+"""Plants each bug of tests/tools/mutants/scale.toml, and sees whether ``fthsdp run`` finds it.
 
     python -m benchmarks.scale.planted_bugs
     python -m benchmarks.scale.planted_bugs --job "--replicas 3 --ranks 1024 --nodes 6"
@@ -22,7 +22,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from fthsdp.selftest.mutants.table import ROOT, Mutant, bent_sources, mutants
+from tests.tools.mutants.table import ROOT, Mutant, bent_sources, mutants
 
 PACKAGES = ("conformance", "emulator", "faultinject", "fthsdp", "ftruntime")
 UNCHANGED = Mutant("unchanged", "", "", (), job="--replicas 2 --ranks 136 --nodes 4")

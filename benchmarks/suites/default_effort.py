@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 
 from benchmarks.scale.planted_bugs import plant
-from fthsdp.selftest.mutants.table import ROOT, Mutant, mutants
+from tests.tools.mutants.table import ROOT, Mutant, mutants
 
 TABLE = {mutant.name: mutant for mutant in mutants("guarantees_blind.toml")}
 UNCHANGED = "unchanged"

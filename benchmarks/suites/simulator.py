@@ -22,7 +22,7 @@ from conformance.simulator.client import Simulator
 from conformance.simulator.costs import restart_s
 from conformance.simulator.draw import numbered
 from conformance.simulator.history import History, Script
-from fthsdp.selftest.mutants.table import ROOT, Mutant, bent_sources, mutants
+from tests.tools.mutants.table import ROOT, Mutant, bent_sources, mutants
 
 from .simulator_coverage import FOLDERS
 

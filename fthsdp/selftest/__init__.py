@@ -1,1 +1,1 @@
-"""Tests fthsdp itself by fuzzing, model checking, mutation testing, driver comparison and regression runs."""
+"""Commands that test fthsdp itself."""

@@ -11,8 +11,8 @@ from conformance.checker import check
 from emulator.results.lost_time import attribute
 from faultinject.fuzz.case import draw_case
 from faultinject.vocabulary import Crash
-from fthsdp.selftest.explore import Bounds, explore
 from fthsdp.selftest.fuzz.run import judge
+from tests.tools.explore import Bounds, explore
 
 from .whole_job import run
 

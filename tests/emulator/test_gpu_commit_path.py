@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from faultinject.vocabulary import Crash, Drain, Phase
-from fthsdp.selftest.explore import Bounds, explore
 from ftruntime.protocol.errors import ConfigError
+from tests.tools.explore import Bounds, explore
 
 from .test_folding import both
 from .whole_job import run, settings_of

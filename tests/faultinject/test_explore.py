@@ -11,14 +11,6 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from fthsdp.cli import main
-from fthsdp.selftest.explore import Bounds, explore, walk
-from fthsdp.selftest.explore.bounds import Start
-from fthsdp.selftest.explore.job import ExploredJob
-from fthsdp.selftest.explore.keys import key
-from fthsdp.selftest.explore.search import Search
-from fthsdp.selftest.explore.starts import start_world
-from fthsdp.selftest.explore.world import Action
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.advance import Next, advance
@@ -29,6 +21,13 @@ from ftruntime.protocol.leader import Leader
 from ftruntime.protocol.planner import Members
 from ftruntime.protocol.session import Session
 from ftruntime.protocol.share import Share
+from tests.tools.explore import Bounds, command, explore, walk
+from tests.tools.explore.bounds import Start
+from tests.tools.explore.job import ExploredJob
+from tests.tools.explore.keys import key
+from tests.tools.explore.search import Search
+from tests.tools.explore.starts import start_world
+from tests.tools.explore.world import Action
 
 NO_FAULTS = Bounds(crashes=0, lost_answers=0, timers=0, rounds=1)
 CRASH = Bounds(crashes=1, lost_answers=0, timers=0, rounds=0)
@@ -252,7 +251,7 @@ def test_a_planted_fault_is_found(plant, monkeypatch):
 
 
 def _command(*arguments):
-    return CliRunner().invoke(main, ["explore", *arguments])
+    return CliRunner().invoke(command.explore, arguments)
 
 
 def test_the_command_prints_json():
@@ -288,8 +287,8 @@ def test_bad_bounds_give_a_one_line_error(arguments, told):
 
 
 def test_progress_in_a_file_consists_of_whole_lines(monkeypatch):
-    monkeypatch.setattr("fthsdp.selftest.explore.command.LINE_EVERY_S", 0)
-    done = CliRunner().invoke(main, ["explore", "--timers", "0", "--max-states", "50"])
+    monkeypatch.setattr("tests.tools.explore.command.LINE_EVERY_S", 0)
+    done = _command("--timers", "0", "--max-states", "50")
     assert done.stderr.startswith("depth ") and done.stderr.endswith("\n") and "\r" not in done.stderr
 
 
@@ -298,7 +297,7 @@ def test_ctrl_c_reports_what_was_explored_so_far(monkeypatch):
         if states > 20:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("fthsdp.selftest.explore.command._ProgressLine.__call__", stop)
+    monkeypatch.setattr("tests.tools.explore.command._ProgressLine.__call__", stop)
     done = _command("--timers", "0", "--json")
     assert done.exit_code == 130 and "interrupted after" in done.stderr
     report = json.loads(done.stdout)
@@ -306,7 +305,7 @@ def test_ctrl_c_reports_what_was_explored_so_far(monkeypatch):
 
 
 def test_the_help_explains_every_start():
-    lines = CliRunner().invoke(main, ["explore", "--help"]).output.splitlines()
+    lines = _command("--help").output.splitlines()
     assert set(get_args(Start)) <= {line.strip().partition("  ")[0] for line in lines}
 
 

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from fthsdp.selftest.explore import Bounds, explore
 from ftruntime.protocol import leaving, timeline
 from ftruntime.protocol.head import successor
+from tests.tools.explore import Bounds, explore
 
 pytestmark = pytest.mark.slow
 CALM = Bounds(crashes=0, lost_answers=0, timers=0, liveness_every=0, max_states=20_000)

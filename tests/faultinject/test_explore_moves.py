@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from fthsdp.selftest.explore import Bounds, explore, walk
 from ftruntime.protocol import register
 from ftruntime.protocol import store as s
 from ftruntime.protocol.client import StoreClient
+from tests.tools.explore import Bounds, explore, walk
 
 NOTHING = {"crashes": 0, "lost_answers": 0, "timers": 0, "rounds": 1}
 

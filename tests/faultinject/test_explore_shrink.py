@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from fthsdp.selftest.explore import Bounds, explore
-from fthsdp.selftest.explore.search import Search, walk
 from ftruntime.protocol.leaving import Leaving
 from ftruntime.protocol.planner import Members
+from tests.tools.explore import Bounds, explore
+from tests.tools.explore.search import Search, walk
 
 CYCLE = Bounds(shrinks=1, pace="quickest-first", rounds=6, crashes=0, lost_answers=0, timers=0)
 

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from fthsdp.selftest.explore import Bounds, explore, walk
 from ftruntime.protocol.member import Member
 from ftruntime.protocol.ring import Ring
+from tests.tools.explore import Bounds, explore, walk
 
 pytestmark = pytest.mark.slow
 RING = Bounds(crashes=0, lost_answers=0, timers=0, closes=1, buckets=2, rounds=1, pace="quickest-first")

@@ -11,18 +11,17 @@ import pytest
 from click.testing import CliRunner
 
 from faultinject.fuzz import Case
-from fthsdp.cli import main
 from fthsdp.selftest.fuzz.run import judge
-from fthsdp.selftest.mutants import command
-from fthsdp.selftest.mutants.child import Hunted, hunt
-from fthsdp.selftest.mutants.explored import caught_by_exploring
-from fthsdp.selftest.mutants.page import page, survivors
-from fthsdp.selftest.mutants.table import Edit, Mutant, StaleMutant, bent_sources, mutants
-from fthsdp.selftest.mutants.witnesses import witnesses
+from tests.tools.mutants import command
+from tests.tools.mutants.child import Hunted, hunt
+from tests.tools.mutants.explored import caught_by_exploring
+from tests.tools.mutants.page import page, survivors
+from tests.tools.mutants.table import Edit, Mutant, StaleMutant, bent_sources, mutants
+from tests.tools.mutants.witnesses import witnesses
 
 
 def run(*args):
-    return CliRunner().invoke(main, ["mutants", *(str(a) for a in args)])
+    return CliRunner().invoke(command.hunt_all, [str(a) for a in args])
 
 
 @pytest.mark.parametrize(
@@ -86,7 +85,6 @@ def test_a_short_hunt_catches_one_mutant_and_misses_another():
         "exhibits": 0,
         "failed": 0,
         "counted": 0,
-        "differed": None,
     }
     assert "1 of 2 survived: rebuilt-without-all" in result.stderr
 
@@ -119,7 +117,7 @@ def test_a_mutant_that_prevents_the_explorations_start_counts_as_caught():
 @pytest.mark.slow
 def test_explorations_that_also_fail_without_a_mutant_catch_none(monkeypatch):
     answers = {300: (1, "it breaks")}  # by the states that are asked for: what another process can be sent
-    monkeypatch.setattr("fthsdp.selftest.mutants.explored.caught_by_exploring", answers.get)
+    monkeypatch.setattr("tests.tools.mutants.explored.caught_by_exploring", answers.get)
     result = run("--only", "nobody-is-presumed", "--schedules", 1, "--states", 300, "-q")
     assert result.exit_code == 2 and result.stdout == ""
     assert "explorations fail without any mutant (it breaks): fix that first" in result.stderr
@@ -158,7 +156,7 @@ def test_a_doubly_guarded_mutant_is_distinguished_from_a_survivor():
     caught = [Hunted("both", 3, ("agreement",)), Hunted("one", 9), Hunted("other", 9)]
     assert survivors([both, one, other], caught) == ["other"]
     assert survivors([both, one], [Hunted("both", 9), Hunted("one", 9)]) == ["both", "one"]
-    said = page({m.name: m for m in (both, one, other)}, caught, "fthsdp mutants")
+    said = page({m.name: m for m in (both, one, other)}, caught, "python -m tests.tools.mutants")
     assert "1 of 3 are caught; 1 are guarded twice" in said and "| **survived** |" in said
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from fthsdp.selftest.museum import files, read
-from fthsdp.selftest.mutants.table import mutants
+from tests.tools.museum import files, read
+from tests.tools.mutants.table import mutants
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -10,8 +10,8 @@ import sys
 import tomllib
 from pathlib import Path
 
-from fthsdp.selftest.mutants.bend import bend
-from fthsdp.selftest.mutants.table import bent_sources, mutants
+from tests.tools.mutants.bend import bend
+from tests.tools.mutants.table import bent_sources, mutants
 
 OWN = mutants(str(Path(__file__).with_name("mutants.toml").resolve()))
 MUTANTS = {mutant.name: mutant for mutant in (*mutants(), *OWN)}
@@ -20,7 +20,7 @@ MUTANTS = {mutant.name: mutant for mutant in (*mutants(), *OWN)}
 def violations(path: Path) -> dict[str, list[str]]:
     """The kinds of violations under the schedule's mutant: with its faults, and in a job without any."""
     bend(bent_sources(MUTANTS[tomllib.loads(path.read_text(encoding="utf-8"))["mutant"]]))
-    from fthsdp.selftest.museum import Player, read, violations_without
+    from tests.tools.museum import Player, read, violations_without
 
     schedule = read(path)
     disturbed = violations_without(schedule, Player(schedule.config))

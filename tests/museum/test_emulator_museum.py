@@ -1,4 +1,4 @@
-"""Replays the schedules of ``emulator/museum``, each of which once broke an emulated job."""
+"""Replays the schedules of ``tests/tools/emulator_museum``, each of which once broke an emulated job."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from emulator.museum import exhibits
 from faultinject import Schedule, load
 from faultinject.vocabulary import ReplicaLostForEver
 from fthsdp.commands.emulate import emulate
+from tests.tools.emulator_museum import exhibits
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDER = ROOT / "emulator/museum"
+FOLDER = ROOT / "tests/tools/emulator_museum"
 GUIDE = (FOLDER / "README.md").read_text(encoding="utf-8")
 COMMANDS = {exhibit.name: list(exhibit.options) for exhibit in exhibits()}
 ENTRY = re.compile(r"^\| (\d{3}) \| .+ \| .+ \|$", re.MULTILINE)

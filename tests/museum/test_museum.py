@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from fthsdp.selftest.museum import files, read, replay
-from fthsdp.selftest.mutants.table import bent_sources
+from tests.tools.museum import files, read, replay
+from tests.tools.mutants.table import bent_sources
 
 from .museum import MUTANTS, OWN
 
@@ -56,17 +56,17 @@ def test_every_schedule_has_a_mutant_that_fits_the_sources_and_none_is_left_over
 
 @pytest.mark.parametrize("path", FILES, ids=named)
 def test_the_museum_guide_lists_each_schedule(path):
-    guide = (ROOT / "fthsdp/selftest/museum/README.md").read_text(encoding="utf-8")
+    guide = (ROOT / "tests/tools/museum/README.md").read_text(encoding="utf-8")
     assert path.name in guide
 
 
 def test_the_guides_table_of_reported_failures_names_existing_schedules():
-    guide = (ROOT / "fthsdp/selftest/museum/README.md").read_text(encoding="utf-8")
+    guide = (ROOT / "tests/tools/museum/README.md").read_text(encoding="utf-8")
     table = guide.rpartition("\n|---|---|\n")[2].partition("\n\n")[0]
     rows = [row.strip("| ").split(" | ") for row in table.splitlines()]
     assert rows
     numbers = {str(read(path).number) for path in FILES}
-    numbers |= {path.name[:3] for path in (ROOT / "emulator/museum").glob("*.json")}
+    numbers |= {path.name[:3] for path in (ROOT / "tests/tools/emulator_museum").glob("*.json")}
     names = {path.stem for path in (ROOT / "tests/scenarios").glob("*.txt")}
     for reported, by in rows:
         found = by.split(", ")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from fthsdp.selftest.museum import Player
-from fthsdp.selftest.museum.exhibits import SMALL
-from fthsdp.selftest.museum.stage import OLD
 from ftruntime.protocol.config import load
+from tests.tools.museum import Player
+from tests.tools.museum.exhibits import SMALL
+from tests.tools.museum.stage import OLD
 
 TRAIN = ["hold requests 0 1 at Commit", "start 0 1", "settle", "expect plan 0 1"]
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from fthsdp.selftest.explore.starts import PASSING
-from fthsdp.selftest.explore.world import World
 from ftruntime.observe import Observer
 from ftruntime.protocol.ids import MemberId
 from tests.protocol.builders import job
+from tests.tools.explore.starts import PASSING
+from tests.tools.explore.world import World
 
 
 class ObservedWorld(World):

@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from fthsdp.selftest.explore.nodes import BREAKDOWN_TIMERS
-from fthsdp.selftest.explore.world import World
+from tests.tools.explore.nodes import BREAKDOWN_TIMERS
+from tests.tools.explore.world import World
 
 from .builders import job
 

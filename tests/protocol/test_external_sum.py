@@ -8,14 +8,14 @@ import random
 
 import pytest
 
-from fthsdp.selftest.explore.nodes import BREAKDOWN_TIMERS
-from fthsdp.selftest.explore.world import World
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.external_sum import ENDS, MOVES, ExternalSum, ExternalSumState
 from ftruntime.protocol.task import Part
+from tests.tools.explore.nodes import BREAKDOWN_TIMERS
+from tests.tools.explore.world import World
 
 from .builders import job
 

@@ -7,12 +7,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fthsdp.selftest.explore.world import World
 from ftruntime.protocol.config import SETTINGS, Ftar, JobConfig, check
 from ftruntime.protocol.description import Program, packed
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.setting import Scope
+from tests.tools.explore.world import World
 
 STEPS = 5
 BASE = JobConfig(

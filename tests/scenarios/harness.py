@@ -1,4 +1,4 @@
-"""Plays scenario files. ``fthsdp/selftest/museum/player.py`` lists the commands; these add the transcript:
+"""Plays scenario files. ``tests/tools/museum/player.py`` lists the commands; these add the transcript:
 
 job KEY=VALUE ...     the first command: the settings (``catch_up.mode=zeros``) that differ from ``SMALL``
 log all|heads|none    how much of what happens is shown
@@ -12,8 +12,8 @@ import json
 from contextlib import suppress
 from typing import Any
 
-from fthsdp.selftest.museum.player import Elsewhere, Player
 from ftruntime.protocol.config import JobConfig, load
+from tests.tools.museum.player import Elsewhere, Player
 
 from . import show
 from .script import Block

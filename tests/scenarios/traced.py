@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from fthsdp.selftest.museum.stage import Stage
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Address
+from tests.tools.museum.stage import Stage
 
 from .words import Words
 

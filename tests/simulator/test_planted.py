@@ -6,7 +6,7 @@ import pytest
 
 from conformance.simulator.reduce import story
 from conformance.simulator.validation import loads
-from fthsdp.selftest.mutants.table import bent_sources, mutants
+from tests.tools.mutants.table import bent_sources, mutants
 
 BUGS = mutants("simulator.toml") + mutants("simulator_blind.toml")
 

@@ -1,4 +1,4 @@
-"""``fthsdp mutants``: options and output."""
+"""``python -m tests.tools.mutants``: options and output."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def hunt_all(
     keep: bool,
     as_json: bool,
     quiet: bool,
-) -> int:
+) -> None:
     """Mutation-test the searches: remove each safeguard of the protocol, and see whether they find the bug.
 
     Each mutant first meets its witness: the stored case that has caught it before. If it passes that, or if
@@ -90,9 +90,9 @@ def hunt_all(
 
     \b
     Examples:
-      fthsdp mutants --jobs 2
-      fthsdp mutants --only yes-without-acknowledgement --schedules 5000 --keep
-      fthsdp mutants --jobs 2 --schedules 1000 --count 600 --markdown benchmarks/suites/mutants.md
+      python -m tests.tools.mutants --jobs 2
+      python -m tests.tools.mutants --only yes-without-acknowledgement --schedules 5000 --keep
+      python -m tests.tools.mutants --schedules 1000 --count 600 --markdown benchmarks/suites/mutants.md
     """
     options = "" if schedules is None else f" --seed {seed} --schedules {schedules} --states {states}"
     searches = schedules is not None or bool(counting)
@@ -115,18 +115,19 @@ def hunt_all(
     if keep:
         _keep(found)
     if markdown is not None:
-        again = f"fthsdp mutants{options}{f' --count {counting:g}' * bool(counting)} --markdown {markdown}"
+        options += f" --count {counting:g}" * bool(counting)
+        again = f"python -m tests.tools.mutants{options} --markdown {markdown}"
         text = page({mutant.name: mutant for mutant in chosen}, found, again)
         markdown.write_text(text, encoding="utf-8")
     survived = bool(survivors(chosen, found))
-    return INTERRUPTED if interrupted else WRONG if survived else OK
+    sys.exit(INTERRUPTED if interrupted else WRONG if survived else OK)
 
 
 def _keep(found: list[Hunted]) -> None:
     try:
         write_witnesses(witnesses() | {hunted.name: hunted.witness for hunted in found if hunted.witness})
     except OSError as error:
-        raise UserError(f"{FILE} cannot be written ({error.strerror}); use --keep in a checkout") from None
+        raise UserError(f"{FILE} cannot be written ({error.strerror}); make it writable") from None
 
 
 def _check(schedules: int, states: int, jobs: int, seed: int) -> None:

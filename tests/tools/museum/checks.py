@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeAlias
 
-from fthsdp.selftest.explore.honesty import dishonest
-from fthsdp.selftest.explore.world import World
 from ftruntime.protocol.head import Commit, Head, Status
 from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.plan import Plan
 from ftruntime.protocol.store import Put, Request
+from tests.tools.explore.honesty import dishonest
+from tests.tools.explore.world import World
 
 Asked: TypeAlias = tuple[tuple[int, Request], ...]
 

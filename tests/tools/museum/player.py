@@ -46,12 +46,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TypeAlias
 
-from fthsdp.selftest.explore.world import Action
 from ftruntime.protocol import events as e
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Status
 from ftruntime.protocol.ids import Address, MemberId, Replica
 from ftruntime.protocol.store import Cas
+from tests.tools.explore.world import Action
 
 from .checks import Watcher, level, torn
 from .stage import OLD, Stage

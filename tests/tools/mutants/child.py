@@ -79,9 +79,8 @@ def _apply(name: str) -> None:
 
 def _hunt(name: str, seed: int, schedules: int) -> Hunted:
     from faultinject.fuzz import draw_case
-
-    from ..fuzz.campaign import judged
-    from ..fuzz.run import many
+    from fthsdp.selftest.fuzz.campaign import judged
+    from fthsdp.selftest.fuzz.run import many
 
     with many() as ran:
         for found in judged(seed, range(schedules), ran, MOST_SECONDS):
@@ -94,8 +93,7 @@ def _hunt(name: str, seed: int, schedules: int) -> Hunted:
 def labels_of(case: dict[str, Any]) -> tuple[str, ...]:
     """Run a stored fuzzing case on the protocol as this process has it, and return what fails."""
     from faultinject.fuzz import Case
-
-    from ..fuzz.run import judge
+    from fthsdp.selftest.fuzz.run import judge
 
     return judge(msgspec.convert(case, Case), MOST_SECONDS).labels
 
@@ -110,8 +108,7 @@ def _counted(found: Hunted, seed: int, schedules: int, seconds: float) -> Hunted
     """Return ``found`` with a count of the fuzzing cases that catch the mutant. To count them, run the cases
     that were not tried yet, for at most ``seconds``."""
     from faultinject.fuzz import draw_case
-
-    from ..fuzz.run import judge, many
+    from fthsdp.selftest.fuzz.run import judge, many
 
     failed = int(bool(found.labels) and not (found.witnessed or found.states or found.exhibits))
     counted, until = schedules, time.monotonic() + seconds

@@ -1,7 +1,7 @@
 """Stores, for each mutant, what has caught it before: its witness.
 
 Which cases a campaign draws changes with the seed and with the fuzzer. A witness catches its mutant whatever
-is drawn, so the verdict of ``fthsdp mutants`` does not depend on luck, and needs no long search.
+is drawn, so the verdict of a run of the mutants does not depend on luck, and needs no long search.
 """
 
 from __future__ import annotations

@@ -69,8 +69,8 @@ INTRODUCTION = """\
 
 Each mutant takes one safeguard out of the protocol ([how](../../CONTRIBUTING.md#mutants)). Its witness is the
 case that has caught it before: a drawn schedule, the exploration of a small job, or one of
-the exhibits of the [museum](../../fthsdp/selftest/museum/README.md) and of
-[the emulator's museum](../../emulator/museum/README.md).
+the exhibits of the [museum](../../tests/tools/museum/README.md) and of
+[the emulator's museum](../../tests/tools/emulator_museum/README.md).
 This page was written by fthsdp {version}, with
 
 ```sh

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from fthsdp.selftest.explore.world import Action, World
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import Address, Incarnation, MemberId, Replica
 from ftruntime.protocol.leader import Leader
 from ftruntime.protocol.store import Request
+from tests.tools.explore.world import Action, World
 
 OLD: Final = 100
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from fthsdp.selftest.explore import Bounds, explore, walk
-from fthsdp.selftest.explore.starts import NoWay
+from tests.tools.explore import Bounds, explore, walk
+from tests.tools.explore.starts import NoWay
 
 SEED = 2
 

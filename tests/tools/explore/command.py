@@ -1,4 +1,4 @@
-"""``fthsdp explore``: every order of the events of a small job, from the command line."""
+"""The explorer's options and output."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import click
 import msgspec
 
 from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError
-from fthsdp.selftest.explore import Bounds, Report
-from fthsdp.selftest.explore.bounds import Start
-from fthsdp.selftest.explore.search import Search, report_of
-from fthsdp.selftest.explore.starts import NoWay
+from tests.tools.explore import Bounds, Report
+from tests.tools.explore.bounds import Start
+from tests.tools.explore.search import Search, report_of
+from tests.tools.explore.starts import NoWay
 
 GAVE_UP = 2
 LINE_EVERY_S = 10.0
@@ -79,7 +79,7 @@ def _bounds_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--seed", type=int, default=0, show_default=True, help="Seed of the --walks.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
-def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) -> int:
+def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) -> None:
     """Model-check the real protocol: try every order of a small job's events, within bounds.
 
     Each state is visited once. In each the invariants are checked, and from those in which only time can
@@ -105,10 +105,10 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
 
     \b
     Examples:
-      fthsdp explore --crashes 1 --lost-answers 0 --timers 0 --rounds 0
-      fthsdp explore --replicas 3 --timers 0 --max-states 100000
-      fthsdp explore --start returning --sums ftar --mode zeros --lost-answers 0 --json
-      fthsdp explore --replicas 3 --zombies 1 --partitions 1 --rounds 4 --walks 500
+      python -m tests.tools.explore --crashes 1 --lost-answers 0 --timers 0 --rounds 0
+      python -m tests.tools.explore --replicas 3 --timers 0 --max-states 100000
+      python -m tests.tools.explore --start returning --sums ftar --mode zeros --lost-answers 0 --json
+      python -m tests.tools.explore --replicas 3 --zombies 1 --partitions 1 --rounds 4 --walks 500
     """
     _check({**bounds, "walks": walks, "seed": seed})
     search = _search(Bounds(**bounds))
@@ -124,7 +124,7 @@ def explore(walks: int, seed: int, as_json: bool, quiet: bool, **bounds: Any) ->
     click.echo(msgspec.json.encode(report).decode() if as_json else report.text())
     if interrupted:
         click.echo(f"interrupted after {report.states:,} states", err=True)
-    return INTERRUPTED if interrupted else _status(report)
+    sys.exit(INTERRUPTED if interrupted else _status(report))
 
 
 def _search(bounds: Bounds) -> Search:
