@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from functools import lru_cache
+from typing import NamedTuple
 
 from ftruntime.protocol.ids import Replica, Step
 
@@ -29,6 +31,27 @@ class ComputeModel:
         )
 
 
+class Slowdown(NamedTuple):
+    """From the time ``begin`` until ``end``, a device is ``factor`` times slower."""
+
+    begin: float
+    end: float
+    factor: float
+
+
+def done_at(start: float, seconds: float, slowdowns: tuple[Slowdown, ...]) -> float:
+    """Return when work that usually takes ``seconds`` is done. A slowdown stretches only the part of the work
+    that it overlaps, or one of ten seconds could hold up a job for many times the length of its step."""
+    while slowdowns:
+        factor = math.prod(one.factor for one in slowdowns if one.begin <= start < one.end)
+        edges = (time for one in slowdowns for time in (one.begin, one.end) if time > start)
+        change = min(edges, default=math.inf)
+        if start + seconds * factor <= change:
+            return start + seconds * factor
+        start, seconds = change, seconds - (change - start) / factor
+    return start + seconds
+
+
 class Stream:
     """Models the timing of a GPU stream: each queued operation starts once the previous one has ended.
 
@@ -40,10 +63,10 @@ class Stream:
     def __init__(self) -> None:
         self.free = 0.0
 
-    def enqueue(self, now: float, seconds: float) -> float:
+    def enqueue(self, now: float, seconds: float, slowdowns: tuple[Slowdown, ...] = ()) -> float:
         """Queue work that takes ``seconds``, and return when it is done."""
         free = self.free
-        self.free = done = (now if now > free else free) + seconds
+        self.free = done = done_at(now if now > free else free, seconds, slowdowns)
         return done
 
     def wait(self, event: float) -> None:

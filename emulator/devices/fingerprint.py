@@ -22,7 +22,7 @@ from ftruntime.protocol.ids import Lineage, Position, Replica, Round, Step
 from ftruntime.seams import Corpus, Launched, Ranges
 
 from ..engine.hashing import GOLDEN, MASK, ODD, mix, unmix
-from .compute_time import ComputeModel, Stream
+from .compute_time import ComputeModel, Slowdown, Stream, done_at
 from .fingerprint_ring import Exchange, HeldRound
 from .hardware import MemoryConfig, TensorConfig
 from .memory import Memory, OutOfMemory
@@ -73,7 +73,8 @@ class FingerprintDevice:
         self.hbm.take("optimizer", shared.memory.optimizer)
         self.hbm.take("slots", shared.slots_bytes)
         self.compute, self.copy = Stream(), Stream()
-        self.slow, self.flip, self.nan, self.inf = 1.0, -1, False, False
+        self.slow: tuple[Slowdown, ...] = ()
+        self.flip, self.nan, self.inf = -1, False, False
         self.speed = 1.0  # below 1 in a shrunk replica
         self.flip_probability = 0.0  # of each backward pass; 0: a flip strikes once
         self.flip_shift = 0  # moves the bit that flips in a state
@@ -288,7 +289,9 @@ class FingerprintDevice:
         start = now if now > stream.free else stream.free
         usual = self.shared.samples_per_step
         load = sum(r.count for r in ranges) / usual if usual else 1.0
-        ready = self.shared.compute.ready(self.replica, self.step, start, self.slow * load / self.speed)
+        ready = self.shared.compute.ready(self.replica, self.step, start, load / self.speed)
+        if self.slow:
+            ready = tuple(done_at(start, usual_at - start, self.slow) for usual_at in ready)
         stream.free, self.compute_s = ready[-1], ready[-1] - start
         return ready
 
@@ -323,7 +326,7 @@ class FingerprintDevice:
 
     def warm_up(self, now: float) -> float:
         """Run a warm-up step whose result is discarded, and return its completion time."""
-        return self.compute.enqueue(now, self.shared.compute.config.first_step_s * self.slow)
+        return self.compute.enqueue(now, self.shared.compute.config.first_step_s, self.slow)
 
     # -- FTAR --------------------------------------------------------------------------------------
 
@@ -398,7 +401,7 @@ class FingerprintDevice:
         self.abort(now)
         self.forget_gradients()  # of a base that this device no longer has
         self.compute.wait(self.copy.free)  # a frozen copy is read from the state that now changes
-        return self.compute.enqueue(now, self.shared.compute.config.apply_s * self.slow)
+        return self.compute.enqueue(now, self.shared.compute.config.apply_s, self.slow)
 
     def drop(self, round: Round) -> None:
         """Free the all-reduce buffer of ``round``, if any. Local gradients that are kept for a retry stay."""
@@ -485,14 +488,18 @@ class FingerprintDevice:
         return self.state
 
     def _copied(self, now: float, size: int) -> float:
-        return self.copy.enqueue(now, size / self.shared.compute.config.copy_bps * self.slow)
+        return self.copy.enqueue(now, size / self.shared.compute.config.copy_bps, self.slow)
 
     # -- faults and resources ------------------------------------------------------------------------
 
-    def slow_down(self, factor: float) -> None:
-        """Later operations take ``factor`` times as long; 1 restores the speed."""
-        assert factor > 0.0
-        self.slow = factor
+    def slow_down(self, slowdowns: tuple[Slowdown, ...]) -> None:
+        """Apply ``slowdowns`` to the work that is queued from now on."""
+        assert all(one.factor > 0.0 for one in slowdowns)
+        self.slow += slowdowns
+
+    def forget_slowdowns(self, now: float) -> None:
+        """Drop the slowdowns that have ended, so that the device compares equal to a healthy one again."""
+        self.slow = tuple(one for one in self.slow if one.end > now)
 
     def flip_bit(self, bit: int, probability: float = 0.0) -> None:
         """Flip one bit of the next gradient. If ``probability`` is given, instead corrupt every later

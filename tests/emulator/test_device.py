@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from conformance.devices.ring import run_ring, run_tap
-from emulator.devices.compute_time import ComputeConfig, ComputeModel, Stream
+from emulator.devices.compute_time import ComputeConfig, ComputeModel, Slowdown, Stream, done_at
 from emulator.devices.fingerprint import FingerprintDevice
 from emulator.devices.hardware import MemoryConfig
 from emulator.devices.memory import Memory, OutOfMemory
@@ -258,11 +258,23 @@ def test_a_copy_waits_for_the_update_before_it():
 
 def test_a_slow_device_takes_longer_until_the_fault_ends():
     device = _device()
-    device.slow_down(3.0)
+    device.slow_down((Slowdown(0.0, 1e6, 3.0),))
     assert device.launch(RANGES, corpus(), False, 0.0).ready == (6.0, 9.0)
     assert device.freeze(ROOT, 0.0) == 3.0 * MEMORY.state / 100.0
-    device.slow_down(1.0)
-    assert device.warm_up(10.0) == 19.0
+    assert device.warm_up(1e6) == 1e6 + 9.0
+
+
+@pytest.mark.parametrize(
+    ("start", "slowdowns", "done"),
+    [
+        (0.0, [(0.0, 10.0, 20.0)], 49.5),
+        (10.0, [(0.0, 10.0, 20.0)], 50.0),
+        (0.0, [(0.0, 10.0, 2.0), (20.0, 30.0, 2.0)], 50.0),
+        (0.0, [(0.0, 20.0, 2.0), (10.0, 30.0, 5.0)], 62.0),
+    ],
+)
+def test_a_slowdown_stretches_only_the_work_that_it_overlaps(start, slowdowns, done):
+    assert done_at(start, 40.0, tuple(Slowdown(*one) for one in slowdowns)) == done
 
 
 def test_a_flipped_bit_silently_corrupts_one_gradient():
