@@ -62,6 +62,8 @@ class Compared(msgspec.Struct):
 def replay(run_dir: Path, as_json: bool, quiet: bool) -> int:
     """Run the emulation of RUN_DIR again, with its settings and the faults that happened in it, and compare.
 
+    Only the release that made a run replays it.
+
     RUN_DIR itself is not changed. Exit status: 0 the trace is the same; 1 it differs (the first replica whose
     chain of events differs is named, and the first event); 2 bad input; 130 interrupted.
 
@@ -116,6 +118,11 @@ def _recorded(folder: RunDir) -> Recorded:
         recorded = msgspec.convert(folder.summary(), Recorded)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{folder.path}: the summary is not a run's: {error}; run it again") from None
+    if recorded.version != release():
+        raise ConfigError(
+            f"{folder.path} was made by fthsdp {recorded.version or '?'}, and this is {release() or '?'}: "
+            "replay it with the release that made it"
+        )
     if recorded.interrupted:
         raise ConfigError(
             f"{folder.path} was interrupted, so there is no whole trace to compare with; "
@@ -133,8 +140,6 @@ def _differing(recorded: Recorded, sums: Sums) -> list[str]:
 
 
 def _explain(differing: list[str], recorded: Recorded, sums: Sums, old: Path, new: Path) -> Iterator[str]:
-    if recorded.version != release():
-        yield f"it was recorded by version {recorded.version or '?'}, this is {release() or '?'}"
     if differing:
         first = differing[0]
         counts = [str(side[first][0]) if first in side else "no" for side in (recorded.trace_sums, sums)]

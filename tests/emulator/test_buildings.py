@@ -1,10 +1,7 @@
 """Emulated jobs in several buildings: the ring's crossings, the sources of a state, and the shared link."""
 
-import json
-
 import pytest
 
-from emulator.config.settings_file import make_settings
 from faultinject.vocabulary import Crash, Partition
 
 from .whole_job import run
@@ -73,8 +70,3 @@ def test_the_shortcuts_give_the_same_trace_with_a_shared_link():
     job = SIX | {"ranks_per_replica": 4, "uplink_gbps": 1.0, "catch_up": "zeros", "steps": 8}
     faults = [Crash(replica=1, step=2, phase="backward")]
     assert run(faults, **job).trace_hash == run(faults, careful=True, **job).trace_hash
-
-
-def test_a_run_that_an_earlier_release_stored_keeps_its_ring(tmp_path):
-    (tmp_path / "settings.json").write_text(json.dumps({"run_schema": 2, "buildings": 2}))
-    assert not make_settings({}, tmp_path / "settings.json").ring_by_place

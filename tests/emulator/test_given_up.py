@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import json
 from random import Random
 
 import pytest
 
 from conformance.checker import check
 from emulator.config.settings import RunSettings
-from emulator.config.settings_file import make_settings
 from emulator.emulation import Emulation
 from faultinject import Schedule
 from faultinject.fuzz import draw_case
 from faultinject.vocabulary import Crash, Partition
 from fthsdp.selftest.fuzz.run import ENDLESS, STUCK, Names, judge
+from ftruntime.launch.rules.supervisor import TRIES
 
 
 def crash_loop(seed, crashes, loses_hosts=False, **more):
@@ -42,18 +41,21 @@ def test_the_fifth_failure_without_progress_ends_the_job_unless_hosts_were_lost(
     assert not crash_loop(seed, 7, loses_hosts=True)
 
 
-def test_a_stored_run_of_an_earlier_release_is_never_given_up(tmp_path):
-    (tmp_path / "settings.json").write_text(json.dumps({"run_schema": 3}))
-    assert not crash_loop(1, 7, restart_rules=make_settings({}, tmp_path / "settings.json").restart_rules)
+@pytest.mark.parametrize("rules", [0, 1])
+def test_a_job_without_a_limit_on_tries_is_never_given_up(rules):
+    assert not crash_loop(1, 7, restart_rules=rules)
 
 
-def test_a_replica_that_never_starts_is_given_up_as_in_stored_runs():
-    settings = RunSettings(replicas=2, ranks_per_replica=1, steps=30, restart_seconds=30.0)
+def test_a_replica_that_cannot_start_is_retried_beyond_its_tries_while_another_trains():
+    settings = RunSettings(
+        replicas=2, ranks_per_replica=1, steps=30, restart_seconds=30.0, restart_backoff=False
+    )
     crashes = (Crash(at=float(second), replica=1) for second in range(1, 400, 2))
     faults = (Partition(at=0.0, duration=400.0, groups=((0, "store"), (1,))), *crashes)
     job = Emulation(settings, Schedule(job=settings.shape(), faults=faults), [].append, corpus=Names())
     job.run()
-    assert job.step_reached == 30 and "given up after 5" in job.hub.launcher.supervisor[1].verdict.reason
+    launcher = job.hub.launcher
+    assert job.step_reached == 30 and launcher.lives[1] > TRIES and launcher.states == ["up", "up"]
 
 
 @pytest.mark.parametrize(("tries", "labels"), [(4, (STUCK,)), (5, ()), (6, (ENDLESS,))])

@@ -108,12 +108,18 @@ def test_an_interrupted_run_has_no_complete_trace_to_replay(fake):
     assert result.stderr.rstrip().endswith("--config mine/settings.json --faults mine/schedule.json")
 
 
+def made_by_0_3(folder):
+    summary = json.loads((folder / "summary.json").read_text())
+    (folder / "summary.json").write_text(json.dumps(summary | {"version": "0.3.0"}))
+
+
 @pytest.mark.parametrize(
     ("spoil", "words"),
     [
         (lambda d: (d / "summary.json").unlink(), "the run has not ended"),
         (lambda d: (d / "summary.json").write_text("{"), "is not JSON"),
         (lambda d: (d / "summary.json").write_text("{}"), "the summary is not a run's"),
+        (made_by_0_3, "was made by fthsdp 0.3.0"),
         (lambda d: (d / "schedule.json").unlink(), "schedule.json: no such file"),
         (lambda d: (d / "schedule.json").write_text("[]"), "is not a schedule"),
         (lambda d: (d / "settings.json").unlink(), "is not the folder of a run"),

@@ -2,7 +2,7 @@
 job cannot go on. It is a state machine without I/O.
 
 The real launcher (``launcher.py``) and the emulated one both tell it what happened and carry out its answers,
-so the fuzzer runs the rules that real jobs run, except ``Limits.retries_starts``, which the simulator runs.
+so the fuzzer runs the rules that real jobs run.
 
     state    leaves to  when
     -------  ---------  --------------------------------------------------------------------------
@@ -89,7 +89,6 @@ class Limits(NamedTuple):
     hosts_s:        how long a job that cannot train waits for hosts
     first_hosts_s:  the same before its first failure
     is_plain:       the script is expected to have no Trainer
-    retries_starts: whether a replica that cannot start is retried beyond ``tries`` while another one runs
     """
 
     tries: int | None = None
@@ -99,7 +98,6 @@ class Limits(NamedTuple):
     hosts_s: float = HANG_S
     first_hosts_s: float = math.inf
     is_plain: bool = False
-    retries_starts: bool = True
 
 
 class Verdict(NamedTuple):
@@ -523,7 +521,7 @@ class Supervisor:
             verdict = Verdict(final or cannot_start or end.reason, ProcessState.AWAY)
         elif not cannot_start:
             verdict = Verdict(end.reason, ProcessState.RESTING)
-        elif self._limits.retries_starts and self._starts_elsewhere(replica, end, now):
+        elif self._starts_elsewhere(replica, end, now):
             verdict = Verdict(end.reason, ProcessState.RESTING, end.node if end.gpu_error else "")
             if verdict.bad_node:
                 replica.policy.immediate = 0
