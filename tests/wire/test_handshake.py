@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
+import tomllib
+from pathlib import Path
 
 import pytest
 
@@ -40,6 +42,24 @@ def test_another_job_is_refused():
     pair.until(lambda: pair.failed)
     assert "it serves job 'job', not 'other'" in pair.failed[0]
     assert pair.far is None
+
+
+def test_a_peer_of_another_release_is_refused_for_good(monkeypatch):
+    def accept_as_0_11(self):
+        self._connection.on_message = self._hello
+        self._connection.send(Frame(h.Challenge(1, self._nonce)))
+
+    monkeypatch.setattr(h.Handshake, "accept", accept_as_0_11)
+    pair = Pair()
+    pair.until(lambda: pair.failed)
+    assert h.is_refusal(pair.failed[0]) and "install one release on all hosts" in pair.failed[0]
+    assert pair.near is None and pair.far is None
+
+
+def test_each_release_raises_the_version_of_the_handshake():
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    major, minor, _ = map(int, project["version"].split("."))
+    assert 100 * major + minor <= h.VERSION
 
 
 def test_a_proof_is_valid_for_one_role_nonce_and_identity_only():
