@@ -25,7 +25,7 @@ _BEAT: Final = struct.Struct("qqqdq")  # its number, then four fields of ``Vital
 _SITE: Final = struct.Struct("I")
 _SITE_OFFSET: Final = _BEAT.size + 4  # after a beat, one byte holds the launcher's order, and one a prompt
 _SLOT_BYTES: Final = _SITE_OFFSET + _SITE.size
-_CLEANUPS_OFFSET: Final = 1 << 20  # beyond all slots, whose size a launcher of an earlier release fixes
+_CLEANUPS_OFFSET: Final = 1 << 20  # beyond all slots
 _CLEANUP_BYTES: Final = 8192  # enough for the longest message of a ``FailureRecord``
 _CLEANUP: Final = struct.Struct("qqI")  # a beat, the advances, and the length of what follows
 

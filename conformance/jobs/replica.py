@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from conformance.broken import Misuse
-from ftruntime.driver import Work
+from ftruntime.driver.worker import Purpose, Work
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Base, Durations, Kind, Plan
@@ -59,7 +59,7 @@ class Replica:
         plan = self._plan(step, batches)
         buckets = [self._trainee.place.take(size) for size in self._job.config.ftar.buckets]
         work = Work(plan.base.lineage, step, plan.ranges[0], plan.round, buckets, lambda *ready: None)
-        work.plan = plan
+        work.purpose, work.plan = Purpose.STEP, plan
         with closing(self._job._make_guards()) as guards:
             for attempt in self._job._attempt(work, guards):
                 self._body(attempt)

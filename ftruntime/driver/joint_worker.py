@@ -21,12 +21,11 @@ class JointWork(Work):
 
     def __init__(self, parts: Sequence[Work]) -> None:
         first = parts[0]
-        assert len({(p.base, p.ranges, p.discarded) for p in parts}) == 1, "positions compute the same"
+        assert len({(p.base, p.ranges, p.purpose) for p in parts}) == 1, "positions compute the same"
         super().__init__(first.base, first.step, first.ranges, first.round, [], lambda *unused: None)
         self.parts = parts
         self.plan = first.plan
-        self.discarded = first.discarded
-        self.repeated = first.repeated
+        self.purpose = first.purpose
         self.began_s = time.monotonic()
 
 

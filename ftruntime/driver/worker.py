@@ -159,8 +159,6 @@ class Work:
     round:         the round that needs the gradients now; it changes when a retry reuses them
     plan:          the plan that asked for it, or None in a warm-up and in the test of a new replica
     not_finite:    the buckets in which a check found an infinity or a NaN
-    discarded:     whether the gradients are only compared with others, so the pass must have no side effects
-    repeated:      whether this is the discarded first of two passes
     lent:          whether ``grads`` is cleared when the next work is requested, so that a script or a thread
                    that still refers to this object keeps no memory
     scales:        if not None, the training loop may store here a factor by which a float32 bucket on a GPU
@@ -197,10 +195,9 @@ class Work:
         self.fed: Fed | None = None  # for the journal
         self.plan: Plan | None = None
         self.not_finite: set[int] = set()
-        self.discarded = False
+        self.purpose = Purpose.WARM_UP
         self.began_s = 0.0
         self.waited_s: Callable[[], float] = lambda: 0.0
-        self.repeated = False
         self.lent = False
         self.scales: dict[int, Any] | None = None
         self.attest: Callable[[Result], object] | None = None
@@ -217,13 +214,9 @@ class Work:
         self._report = ready
 
     @property
-    def purpose(self) -> Purpose:
-        """Derived, and not stored, because released programs set ``plan`` and the two flags themselves."""
-        if self.plan is None:
-            return Purpose.ADMISSION if self.discarded else Purpose.WARM_UP
-        if self.discarded:
-            return Purpose.FIRST_PASS if self.repeated else Purpose.RECOMPUTATION
-        return Purpose.STEP
+    def discarded(self) -> bool:
+        """Whether the gradients are only compared with others, so the pass must have no side effects."""
+        return self.purpose not in (Purpose.STEP, Purpose.WARM_UP)
 
     @property
     def is_ordered(self) -> bool:

@@ -34,7 +34,7 @@ from ftruntime.driver.journal import LAUNCHER, Journal
 from ftruntime.failure_record import _JOB_FINISHED
 from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
-from ftruntime.observe import inform, log_as, reworded, say, say_error
+from ftruntime.observe import inform, log_as, say, say_error
 from ftruntime.observe._uncheckable import check_refusal, loss_in
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.report import host_name
@@ -413,7 +413,7 @@ class LaunchedJob:
             )
 
     def _store_failed(self, reason: str) -> None:
-        self._give_up(f"the job has failed: its store is {reworded(reason)}")
+        self._give_up(f"the job has failed: its store is {reason}")
 
     # -- replicas ------------------------------------------------------------------------------
 

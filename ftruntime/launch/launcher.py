@@ -22,7 +22,7 @@ from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Condition, Vitals
 from ftruntime.limits import hang_seconds, notice_seconds
-from ftruntime.observe import Report, inform, reworded, say, say_error
+from ftruntime.observe import Report, inform, say, say_error
 from ftruntime.observe.holdup import Activity, prompt_line
 from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, spares_report
 from ftruntime.protocol import store as s
@@ -339,7 +339,7 @@ class Launcher:
         if (verdict := self.supervisor.stop_waiting(replica.number, self._loop.now())) is not None:
             replica.waiting = ""
             if verdict.state is not ProcessState.DONE:
-                replica.reason = reworded(verdict.reason)
+                replica.reason = verdict.reason
                 self._record(replica, Diagnosis(FailureCause.NOT_STARTED))
             self._state_changed(replica)
             return
@@ -574,7 +574,7 @@ class Launcher:
         incarnation = self.incarnation(number)
         self.end_lease(number)
         if life.end is not None:
-            replica.reason = reworded(verdict.reason)
+            replica.reason = verdict.reason
             self._note_end(replica, life.end, found)
         self._log("exit", number, incarnation, verdict.reason, restarts)
         self._withdraw_blames()

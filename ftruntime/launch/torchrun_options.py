@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import difflib
-import itertools
 import os
 import shutil
 import socket
@@ -105,10 +104,8 @@ def _replicas_sharing_pods(words: _Words) -> int:
 
 
 def _is_bare(words: list[str]) -> bool:
-    """Whether the line begins with a script that seems to have no Trainer. Release 0.4 ran such a script
-    only with ``--replicas 1``, which it also took from behind the script."""
-    has_size = "--replicas=1" in words or ("--replicas", "1") in itertools.pairwise(words)
-    return os.path.isfile(words[0]) and not has_size and not imports_fthsdp(words)
+    """Whether the line begins with a script that seems to have no Trainer."""
+    return os.path.isfile(words[0]) and not imports_fthsdp(words)
 
 
 def _parser() -> argparse.ArgumentParser:

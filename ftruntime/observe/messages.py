@@ -11,16 +11,6 @@ from .stderr import off_loop, plain, write
 
 FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)s [%(origin)s] %(message)s"
 PREFIX: Final = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3} ([A-Z]+) \[fthsdp[^\]\n]*\] ")
-# The traces of stored emulations hash these phrases of the protocol and the supervisor, so they cannot change
-# at their source. Each is the beginning of a reason.
-TRACED_WORDS: Final = {
-    r"(it|all replicas) (?:was|were) given notice(?=, and | without a store)": r"\1 got SIGTERM",
-    r"it has left a host that was given notice": "it has left a host that got SIGTERM",
-    r"given up after 1 lives in a row that failed at once; the last": "out of retries after a failed start",
-    r"given up after (\d+) lives in a row that failed at once": r"out of retries after \1 failed starts",
-    r"a later life of this replica": "a later restart of this replica",
-    r"(the store that was rebuilt does not know this) life": r"\1 restart",
-}
 
 
 class _ToStandardError(logging.Handler):
@@ -79,12 +69,3 @@ def say_error(line: str) -> None:
 def echo(text: str) -> None:
     """Write what is no log message to standard error: a stack, or a command's answer to its user."""
     write(plain(text) + "\n")
-
-
-def reworded(reason: str) -> str:
-    """Return a ``reason`` that the protocol or the supervisor has given, in the words of the manual. Only its
-    beginning changes, because the rest may quote an error of the user's script."""
-    for traced, words in TRACED_WORDS.items():
-        if found := re.match(traced, reason):
-            return found.expand(words) + reason[found.end() :]
-    return reason

@@ -19,10 +19,8 @@ from .record import Record
 
 def chosen_order(records: Sequence[Record | None]) -> tuple[int, ...]:
     """Return ``Plan.bucket_order`` for the members that have ``records``, contributors first."""
-    orders = [None if record is None else record.bucket_order for record in records]
-    if len(orders) < 2 or None in orders:  # a member of an earlier release would ignore the order (!)
-        return ()
-    return next(filter(None, orders), ())
+    orders = (record.bucket_order for record in records if record is not None)
+    return next(filter(None, orders), ()) if len(records) > 1 else ()
 
 
 def order_of(plan: Plan, buckets: int) -> list[int]:

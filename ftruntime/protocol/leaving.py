@@ -20,9 +20,9 @@ from .saving import Saving, Standing
 from .session import Phase, Session
 
 TAKEN_OUT = "the operator takes this replica out"
-NOT_NEEDED = "it was given notice, and the job does not need its state"
+NOT_NEEDED = "it got SIGTERM, and the job does not need its state"
 GROWS = "this replica restarts with more GPUs"
-ENDED = "all replicas were given notice"
+ENDED = "all replicas got SIGTERM"
 # The notes that a driver acts on.
 STOPPED = "stopped"
 LAST_HOLDER = "last-holder"
@@ -137,7 +137,7 @@ class Leaving:
         if self.departure is Departure.STOPPED:
             out.append(Note(LAST_HOLDER, round, saved))
             return self._dismiss()
-        why = "it was given notice without a store" if self.is_alone else ENDED
+        why = "it got SIGTERM without a store" if self.is_alone else ENDED
         out.append(Exit(f"{why}, and {saved}", restart=True))
         return Then.NOTHING
 

@@ -102,7 +102,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     place:     where its replica lies in the network (``proximity.py``); empty if that is unknown
     saving:    its part in the job's saves
     step_s:    how long its steps take; 0 if they are short, None until that is known (``step_time.py``)
-    bucket_order: the ``Plan.bucket_order`` that suits its backward pass; None if it cannot follow one
+    bucket_order: the ``Plan.bucket_order`` that suits its backward pass, if it has seen one
     """
 
     member: MemberId

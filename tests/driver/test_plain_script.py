@@ -95,13 +95,13 @@ def test_a_bare_line_is_torchruns_unless_its_script_imports_fthsdp(tmp_path):
         assert (found["replicas"], len(found["command"])) == expected
 
 
-def test_a_bare_line_keeps_what_it_meant_on_2782de28(tmp_path, monkeypatch):
+def test_options_behind_a_script_are_the_launchers_only_if_it_imports_fthsdp(tmp_path, monkeypatch):
     package = tmp_path / "site-packages/lab"
     package.mkdir(parents=True)
     (package / "__init__.py").write_text("from .loop import main")
     (package / "loop.py").write_text("import torch, fthsdp")
     (tmp_path / "train.py").write_text("import lab")
-    assert parsed(f"{tmp_path}/train.py --replicas 1 --ranks 4")["ranks"] == 4
+    assert parsed(f"{tmp_path}/train.py --replicas 1 --ranks 4")["ranks"] == 1
     monkeypatch.syspath_prepend(package.parent)
     found = parsed(f"{tmp_path}/train.py --folder x")
     assert (found["replicas"], found["folder"]) == (2, Path("x"))

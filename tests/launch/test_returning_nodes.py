@@ -7,7 +7,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from ftruntime.heartbeat import Vitals
+from ftruntime.heartbeat import Cleanup, Vitals
 from ftruntime.launch.nodes._report_reader import Advance, ReportReader
 from ftruntime.launch.nodes.node_messages import Assignment, NodeReport
 from ftruntime.launch.nodes.node_pool import SILENT_TICKS, NodePool
@@ -98,16 +98,15 @@ def test_a_node_that_keeps_reconnecting_cannot_hide_a_dead_one(fleet):
 
 
 def test_only_a_report_that_differs_in_its_last_fields_is_read_in_part():
-    def read(report, **order):
-        sent = replace(report, vitals=report.vitals[:-3])  # as a node does
-        message = reader.decode(msgpack.encode(sent, **order))
+    def read(report):
+        message = reader.decode(msgpack.encode(report))
         assert reader.whole(message) == report
         return type(message)
 
     reader, first = ReportReader(), NodeReport("a/1/a", Endpoint("a", 1), None, {0: 7}, (), False)
-    later = replace(first, vitals=Vitals(advances=10**9), site=5)
+    later = replace(
+        first, vitals=Vitals(advances=10**9, site=5, unchanged_s=2.0, cleanup=Cleanup(waits=True))
+    )
     assert [read(first), read(later), read(first)] == [NodeReport, Advance, Advance]
     for change in ({"pids": {}}, {"leaving": True}, {"config": b"{}"}):
         assert read(replace(later, **change)) is NodeReport
-    for unfit in ("", "", "too hot"):  # another release may have another order
-        assert read(replace(first, pids={}, unfit=unfit), order="sorted") is NodeReport

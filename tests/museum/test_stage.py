@@ -33,7 +33,7 @@ def test_a_zombie_runs_on_until_the_store_fences_it():
     player.play("settle")
     assert player.world.member(OLD) is None
     assert [reason for replica, reason, _ in player.world.exits if replica == OLD] == [
-        "a later life of this replica has registered"
+        "a later restart of this replica has registered"
     ]
     assert ends_well(player)
 

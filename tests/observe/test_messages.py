@@ -7,10 +7,8 @@ import sys
 import pytest
 
 from ftruntime.launch.ranks.error_output import ErrorOutput
-from ftruntime.launch.rules.restart_policy import RestartPolicy
-from ftruntime.observe import inform, messages, reworded, say, say_error
+from ftruntime.observe import inform, messages, say, say_error
 from ftruntime.observe.messages import PREFIX
-from ftruntime.protocol import leaving
 from ftruntime.wire import Loop
 
 
@@ -89,26 +87,3 @@ def test_a_handler_of_the_script_that_blocks_does_not_stop_an_event_loop():
         assert child.stdout.readline() == "alive\n"
         handled, printed = child.communicate("1\n2\n", timeout=60)
     assert (handled, PREFIX.sub("", printed)) == ("1 one\n2 two\n", "one\ntwo\n")
-
-
-@pytest.mark.parametrize(
-    ("reason", "shown"),
-    [
-        (leaving.NOT_NEEDED, "it got SIGTERM, and the job does not need its state"),
-        (f"{leaving.ENDED}, and step 4 is saved", "all replicas got SIGTERM, and step 4 is saved"),
-        ("a later life of this replica has registered", "a later restart of this replica has registered"),
-        (
-            "the store that was rebuilt does not know this life",
-            "the store that was rebuilt does not know this restart",
-        ),
-    ],
-)
-def test_a_reason_of_the_protocol_is_shown_in_the_words_of_the_manual(reason, shown):
-    assert reworded(reason) == shown
-
-
-def test_the_error_of_a_script_keeps_its_words():
-    error = "ValueError: given up after 3 lives in a row; this lifetime was given notice in a later life"
-    assert reworded(error) == error
-    reason = RestartPolicy(tries=1).failed(error, at_once=True)
-    assert reworded(reason) == f"out of retries after a failed start: {error}"

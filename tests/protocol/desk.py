@@ -18,7 +18,7 @@ from .builders import (
 
 CONFIG = job()
 HEAD = head_at(CONFIG, 2)
-GONE = "a later life of this replica has registered"
+GONE = "a later restart of this replica has registered"
 
 
 class Desk:

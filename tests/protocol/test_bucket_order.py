@@ -22,8 +22,8 @@ def test_plans_take_the_first_order_that_a_contributor_has_published():
     assert mark(head) != mark(replace(head, plan=replace(head.plan, bucket_order=())))
 
 
-def test_buckets_go_by_number_while_a_member_of_an_earlier_release_takes_part():
-    earlier = gone(MemberId(0, 1))
-    proposing, new = (replace(earlier, bucket_order=order) for order in ((1, 0), ()))
-    assert chosen_order([proposing, new]) == (1, 0)
-    assert chosen_order([proposing, earlier]) == chosen_order([proposing, None]) == ()
+def test_members_that_have_seen_no_order_follow_another_members():
+    stored = gone(MemberId(0, 1))
+    proposing, new = (replace(stored, bucket_order=order) for order in ((1, 0), ()))
+    assert chosen_order([new, stored, None, proposing]) == (1, 0)
+    assert chosen_order([proposing]) == chosen_order([new, None]) == ()

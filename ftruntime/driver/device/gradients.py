@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from ftruntime.driver.compute_memory import SharesLoopMemory
 from ftruntime.driver.ring_bytes import as_lists
-from ftruntime.driver.worker import Order, Work
+from ftruntime.driver.worker import Order, Purpose, Work
 from ftruntime.ftar.device.cuda_driver import await_driver
 from ftruntime.protocol._bucket_order import order_of
 from ftruntime.protocol.effects import Try
@@ -139,10 +139,10 @@ class Gradients:
             passes = Duplication(
                 self._memory, self._accumulation, lambda bucket: self._loop.call(lambda: differs(bucket))
             )
-            self._state.worker.put(self._discarded(plan, ranges, passes.first, repeated=True))
+            self._state.worker.put(self._discarded(Purpose.FIRST_PASS, plan, ranges, passes.first))
             report = passes.second
         self.work = Work(lineage, self._state.step, ranges, plan.round, self.blocks.gradients(), report)
-        self.work.plan = plan
+        self.work.purpose, self.work.plan = Purpose.STEP, plan
         self.work.scales = {} if self._scaled else None
         self.work.lent = not (self._memory.on_cpu or self._audit)
         if callbacks.withdrawn is not None and differs is None and not kept:
@@ -243,7 +243,7 @@ class Gradients:
         ready = Recomputation(
             self._memory, self._threads.checksum, lambda sums: self._loop.call(lambda: done(sums))
         )
-        self._state.worker.put(self._discarded(plan, ranges, ready))
+        self._state.worker.put(self._discarded(Purpose.RECOMPUTATION, plan, ranges, ready))
 
     def prove(self, trial: Try, done: Callable[[Result], object]) -> None:
         """Compute the gradients of ``trial`` outside any round, to test whether this replica computes as the
@@ -254,7 +254,7 @@ class Gradients:
             self._is_given_up = True
             if self.computed:
                 self._forget_work()
-        work = self._discarded(None, trial.ranges, lambda work, bucket, event: None)
+        work = self._discarded(Purpose.ADMISSION, None, trial.ranges, lambda work, bucket, event: None)
         work.attest = partial(self._attest, done)
         work.attests_state = trial.with_state
         work.attests_early = trial.early
@@ -265,17 +265,11 @@ class Gradients:
         self._loop.call(lambda: done(result))
 
     def _discarded(
-        self,
-        plan: Plan | None,
-        ranges: Ranges,
-        ready: Callable[[Work, int, Any], object],
-        repeated: bool = False,
+        self, purpose: Purpose, plan: Plan | None, ranges: Ranges, ready: Callable[[Work, int, Any], object]
     ) -> Work:
         grads = GradientBlocks(self._memory, self.bucket_bytes, self.narrow).gradients()
         work = Work(self._state.lineage, self._state.step, ranges, plan.round if plan else 0, grads, ready)
-        work.plan = plan
-        work.discarded = True
-        work.repeated = repeated
+        work.purpose, work.plan = purpose, plan
         work.scales = {} if self._scaled else None
         return work
 

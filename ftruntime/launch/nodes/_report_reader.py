@@ -24,13 +24,11 @@ class Advance(msgspec.Struct, frozen=True, gc=False):
 
     steps: StepCount
     vitals: Vitals
-    site: int
 
 
 class _RawAdvance(msgspec.Struct):
     steps: msgspec.Raw = msgspec.Raw()
     vitals: msgspec.Raw = msgspec.Raw()
-    site: msgspec.Raw = msgspec.Raw()
 
 
 _decode_raw: Final = msgspec.msgpack.Decoder(_RawAdvance).decode
@@ -57,8 +55,7 @@ class ReportReader:
                 pass  # the other decoder says what is wrong
         report: NodeReport = decode_report(content)
         end = msgspec.msgpack.encode(_decode_raw(content))[len(_MAP_HEADER) :]
-        # A node of another release may have other fields, or another order.
-        self._beginning = content.removesuffix(end) if content.endswith(end) else b""
+        self._beginning = content.removesuffix(end)
         self._report = report
         return report
 

@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
 import msgspec
 
@@ -308,6 +308,7 @@ class Node:
         pids = {position: process.pid for position, process in self._alive.items()}
         # The check and the warm process come before the ranks, and have time limits of their own.
         is_preparing = self._order is not None and self._order.assignment != self._assignment
+        cleanup = self._vitals.cleanup if pids else None  # a node without living ranks polls no more
         report = NodeReport(
             self.name,
             Endpoint(self._address, self._master_port) if self._master_port else self._next_meeting.endpoint,
@@ -322,10 +323,7 @@ class Node:
             steps=self._steps(),
             node_rank=self._line.node_rank if self._line else None,
             shared=self._line.shared if self._line else "",
-            vitals=cast(Vitals, self._vitals[:-3]),
-            cleanup=self._vitals.cleanup,
-            unchanged_s=self._unchanged_at_join_s,
-            site=self._vitals.site,
+            vitals=self._vitals._replace(unchanged_s=self._unchanged_at_join_s, cleanup=cleanup),
             own_folder=self._own_folder or "",
             gpus=self._gpus,
             config=read_config(self._own_folder) if self._own_folder and self._has_started_leader() else b"",

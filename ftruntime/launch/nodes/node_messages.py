@@ -8,7 +8,7 @@ from typing import Final, Literal
 import msgspec
 
 from ftruntime.failure_record import FailureRecord
-from ftruntime.heartbeat import Cleanup, Vitals
+from ftruntime.heartbeat import Vitals
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.observe._uncheckable import Loss
 from ftruntime.observe.holdup import Activity
@@ -82,9 +82,6 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     own_folder:  where its ranks keep their files, if it does not see the launcher's folder
     config:   the ``job.json`` that they have written there
     gpus:     those that the node sees, by names that are unique on its machine
-    site:     that of ``vitals``. It travels apart, since a launcher of 0.6 refuses a longer tuple
-    unchanged_s:  likewise. A new launcher would otherwise time a hang from its own start
-    cleanup:  likewise
     """
 
     name: str
@@ -102,12 +99,9 @@ class NodeReport(msgspec.Struct, frozen=True, tag=True):
     own_folder: str = ""
     config: bytes = b""
     gpus: tuple[str, ...] = ()
-    unchanged_s: float = 0.0
-    cleanup: Cleanup | None = None
     # These change in every second, and must stay last (``_report_reader.py``).
     steps: StepCount = StepCount()
     vitals: Vitals = Vitals()
-    site: int = 0
 
 
 class NodeOrder(msgspec.Struct, frozen=True, tag=True):

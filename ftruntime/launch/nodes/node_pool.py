@@ -128,7 +128,6 @@ class _Part:
     signal: int = 0
     stops: int = 0
     vitals: Vitals = field(default_factory=Vitals)
-    unchanged_s: float = 0.0
     seat: Host | None = None
     noticed: bool = False
     hung_up: bool = False
@@ -324,8 +323,9 @@ class NodePool:
             if heard.condition is not Condition.BUSY:
                 return Vitals(Condition.UNREACHABLE)
             # A sum without the silent host's last count would pass for an advance.
-            return heard._replace(site=0, cleanup=None, advances=sum(part.vitals.advances for part in parts))
-        unchanged_s = min((part.unchanged_s for part in parts), default=0.0)
+            advances = sum(part.vitals.advances for part in parts)
+            return heard._replace(site=0, unchanged_s=0.0, cleanup=None, advances=advances)
+        unchanged_s = min((part.vitals.unchanged_s for part in parts), default=0.0)
         return combined([part.vitals for part in parts])._replace(unchanged_s=unchanged_s)
 
     def order_stop(self, replica: Replica) -> None:
@@ -659,7 +659,7 @@ class NodePool:
             nonlocal node, part
             if isinstance(message, Advance) and node and part and part.living:
                 node.seen_tick = part.seen_tick = self._tick
-                _advance(part, message)
+                part.steps, part.vitals = message.steps, message.vitals
             else:
                 report = reader.whole(message)
                 self._reported(connection, report)
@@ -778,7 +778,7 @@ class NodePool:
 
     def _update(self, part: _Part, node: _Node) -> None:
         report = node.report
-        _advance(part, report)
+        part.steps, part.vitals = report.steps, report.vitals
         for position, pid in report.pids.items():
             part.ranks[position].pid = pid
         if report.leaving:
@@ -984,13 +984,3 @@ def _natural(place: Place, node: str) -> list[str]:
 
 def _alive(part: _Part) -> bool:
     return part.living > 0
-
-
-def _advance(part: _Part, report: NodeReport | Advance) -> None:
-    part.steps = report.steps
-    cleanup = part.vitals.cleanup
-    if isinstance(report, NodeReport):
-        part.unchanged_s = report.unchanged_s
-        cleanup = report.cleanup if report.pids else None  # a node without living ranks polls no more
-    is_whole = not report.site and cleanup is None
-    part.vitals = report.vitals if is_whole else report.vitals._replace(site=report.site, cleanup=cleanup)

@@ -31,7 +31,9 @@ class RestartPolicy:
         self.immediate = self.immediate + 1 if at_once and not self.proved else 0
         if not self.is_out_of_tries:
             return ""
-        return f"given up after {self.immediate} lives in a row that failed at once; the last: {reason}"
+        if self.immediate == 1:
+            return f"out of retries after a failed start: {reason}"
+        return f"out of retries after {self.immediate} failed starts; the last: {reason}"
 
     def reset_backoff(self) -> None:
         """Forget the earlier short lives, so that they do not delay the next restart."""

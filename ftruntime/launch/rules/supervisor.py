@@ -491,7 +491,7 @@ class Supervisor:
         A script that saves at SIGTERM may exit so."""
         if not (lost_host and self.script.is_plain) or self.is_ending:
             return None
-        return LifeEnd("it has left a host that was given notice", Ended.LEFT, lost_host=True)
+        return LifeEnd("it has left a host that got SIGTERM", Ended.LEFT, lost_host=True)
 
     def failed(self, number: Replica, end: LifeEnd, now: float) -> Verdict:
         """Record that the present life has failed, and decide whether the replica is restarted. The launcher
