@@ -28,11 +28,14 @@ DATA_DIFFERS: Final = "DataDiffers"  # between the first replicas of a job, whic
 DAMAGED_CHECKPOINT: Final = "damaged checkpoint"  # a new run cannot begin from it, on any host
 DEBUGGER_QUIT: Final = "BdbQuit"  # the user has quit a debugger, which ends the job
 _JOB_FINISHED: Final = "job finished"  # the start is refused, since its new settings would train no step
+JOB_REFUSED: Final = "job refused"  # its script would train a wrong model, so no replica may go on
 NEXT_PHASE: Final = "next phase"  # no failure: the script has reached its next Trainer, which needs a restart
 # The kinds that no samples can cause.
-REFUSALS: Final = frozenset(
-    ("ConfigError", COMPUTES_DIFFERENTLY, DATA_DIFFERS, DAMAGED_CHECKPOINT, DEBUGGER_QUIT, _JOB_FINISHED)
-)
+REFUSALS: Final = frozenset(("ConfigError", COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, DEBUGGER_QUIT)) | {
+    DATA_DIFFERS,
+    JOB_REFUSED,
+    _JOB_FINISHED,
+}
 
 
 class FailureRecord(msgspec.Struct, frozen=True):

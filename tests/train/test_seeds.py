@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampler
 
 from fthsdp import Mixture, RandomBatches, Trainer, job_size
-from ftruntime.checkpoints.runs import read_run
+from ftruntime.checkpoints.runs import FORMAT, read_run
 from tests.forked_jobs import run_job
 
 ALL = {"order", "augmentation", "noise", "hook"}
@@ -225,7 +225,7 @@ def test_a_seed_from_the_clock_holds_through_a_kill_a_new_run_and_a_new_pod(tmp_
     start(10, 4, epochs=4)
     shutil.rmtree(tmp_path / "run")
     assert start(20, 6, epochs=4) == fine_tune(10**9, "custom", 6, epochs=3)
-    assert {read_run(file.parent).format for file in tmp_path.glob("volume/*/settings-*")} == {6}
+    assert {read_run(file.parent).format for file in tmp_path.glob("volume/*/settings-*")} == {FORMAT}
 
 
 @pytest.mark.slow

@@ -21,6 +21,7 @@ from ftruntime._file_limit import raise_file_limit
 from ftruntime.driver import Work
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import (
+    JOB_REFUSED,
     FailureRecord,
     finished_record,
     is_debugger_quit,
@@ -57,6 +58,13 @@ class MisfitError(ConfigError):
     """Raised when the script is incompatible with its job or adapter, and so would fail on any host."""
 
     is_final = True
+
+
+def job_refusal(why: str) -> MisfitError:
+    """Return the error for a script that would train a wrong model. The launcher then ends all replicas at
+    once and saves nothing, so that the mended script begins where this one did."""
+    write_failure(FailureRecord(0, JOB_REFUSED, f"ConfigError: {why}"))
+    return MisfitError(why)
 
 
 class FailureReport:

@@ -48,6 +48,7 @@ from ftruntime.checkpoints.object_path import is_url
 from ftruntime.checkpoints.rotation import refuse_unusable
 from ftruntime.checkpoints.runs import (
     INITIAL,
+    RULES,
     Run,
     has_runs,
     note_weights,
@@ -222,6 +223,14 @@ class Resumption:
     def continues(self) -> bool:
         """Whether the process joins or continues a run of its own job."""
         return self._previous is not None
+
+    @property
+    def rules(self) -> int:
+        """The ``Run.rules`` of this job: today's in a new job or a branch, and else the stored ones."""
+        run = self._previous or (self.predecessor if self._phase.earlier else None)
+        if run is None:
+            return 0 if self._number and not self._began_with else RULES  # release 0.1 stored no run
+        return run.rules
 
     @property
     def job_is_running(self) -> bool:
@@ -838,6 +847,7 @@ class Resumption:
             program=program,
             key=self.key,
             counted=counted or UNSET,
+            rules=self.rules,
         )
         self.description = packed(described)
         return described
