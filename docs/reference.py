@@ -109,7 +109,7 @@ def meanings(struct: type[msgspec.Struct]) -> dict[str, str]:
     paragraphs = (inspect.getdoc(struct) or "").split("\n\n")
     rows = [row for paragraph in paragraphs for row in _split(paragraph)[1]]
     said = {name: text for names, text in rows for name in names.split(", ")}
-    return {name: said.get(name, "") for name in struct.__struct_fields__}
+    return {name: said.get(name, "") for name in struct.__struct_fields__ if name not in config.RETIRED}
 
 
 def settings_table(name: str) -> str:
@@ -117,7 +117,7 @@ def settings_table(name: str) -> str:
     struct = getattr(config, name)
     said = meanings(struct)
     rows = []
-    for field in msgspec.structs.fields(struct):
+    for field in (one for one in msgspec.structs.fields(struct) if one.name in said):
         default = "a table" if isinstance(field.default, msgspec.Struct) else f"`{field.default!r}`"
         rows.append((f"`{field.name}`", default, plain(said[field.name])))
     return table(["key", "default", "what it is"], rows)
@@ -132,7 +132,7 @@ def scopes_table() -> str:
     }
     names: dict[Scope, dict[str, None]] = {scope: {} for scope in effects}
     for path, setting in config.SETTINGS.items():
-        if not setting.derived:
+        if not (setting.derived or path in config.RETIRED):
             names[setting.scope][f"`{setting.argument or path.partition('.')[0]}`"] = None
     rows = [(", ".join(names[scope]), *effect) for scope, effect in effects.items()]
     return table(["setting", "when the whole job starts again", "when one replica restarts"], rows)

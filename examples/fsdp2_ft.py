@@ -1,4 +1,4 @@
-"""fsdp2.py that survives: python -m ftruntime.launch --replicas 2 --ranks 2 -- examples/fsdp2_ft.py"""
+"""fsdp2.py that survives: fthsdp launch --replicas 2 --ranks 2 -- examples/fsdp2_ft.py"""
 
 import random
 
@@ -8,13 +8,15 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional as F
 
-from ftruntime.train import Trainer, local_device, replica_mesh
+from fthsdp import Trainer, local_device, replica_mesh
 
 STEPS, SAMPLES = 60, 8  # samples of a rank in a step
 
 
 class Largest:
     """Sample ``index`` of stream ``stream``: three digits, and the largest of them."""
+
+    batch_size = SAMPLES
 
     def tokens(self, stream, index):
         digits = random.Random(f"{stream}/{index}").choices(range(10), k=3)
@@ -32,10 +34,10 @@ def main():
     model = nn.Sequential(nn.Flatten(), nn.Linear(30, 256), nn.ReLU(), nn.Linear(256, 10))
     fully_shard(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    trainer = Trainer(model, optimizer, Largest(), samples_per_step=dist.get_world_size() * SAMPLES)
+    trainer = Trainer(model, optimizer, Largest())
     for step in trainer.steps(until=STEPS):
-        loss = loss_of(model, step.samples)
-        loss.backward()
+        for samples in step:
+            step.backward(loss_of(model, samples) / SAMPLES)
     unseen = loss_of(model, [Largest().tokens("unseen", i) for i in range(200)])
     print(f"rank {dist.get_rank()}: loss {unseen.item() / 200:.4f}")
     dist.destroy_process_group()

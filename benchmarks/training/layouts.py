@@ -26,7 +26,7 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleIn
 from torch.distributed.tensor import DTensor
 
 from ftruntime.checkpoints import newest
-from ftruntime.train import Trainer, replica_mesh
+from ftruntime.train import Trainer, job_size, replica_mesh
 from tests.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
 from tests.train.layout_model import LENGTH, VOCABULARY, Model, loss_of, parallelize
 
@@ -35,6 +35,9 @@ SAMPLES, MAX_NORM, TOLERANCE = 8, 0.6, 1e-5
 
 
 class Source:
+    def __init__(self, batch_size: int = 0) -> None:
+        self.batch_size = batch_size
+
     def tokens(self, stream: int, index: int) -> bytes:
         return bytes(random.Random(f"{stream}/{index}").choices(range(VOCABULARY), k=LENGTH + 1))
 
@@ -81,14 +84,15 @@ def rank_main(names: list[str], folder: Path, steps: int, kills: int, constant: 
     for param in (param for part in parts for param in part.parameters() if not isinstance(param, DTensor)):
         # As without a seed: the first rank's values must replace these.
         param.detach().add_(sum(mesh.get_local_rank(name) for name in names if name != "pp"))
-    config = {"timeouts": TIMEOUTS, "streams": REPLICAS, "checkpoint_every": steps, "checksum_every": 1}
-    config |= {"batch": "constant", "microbatch": SAMPLES} if constant else {"min_replicas": REPLICAS}
+    config = {"timeouts": TIMEOUTS, "streams": REPLICAS, "compare_every": 1}
+    config |= {"microbatch": SAMPLES} if constant else {"min_replicas": REPLICAS}
+    source = Source(SAMPLES * REPLICAS // job_size(mesh=mesh).data_ranks)
     trainer = Trainer(
-        parts, optimizer_of(parts), data=Source(), samples_per_step=SAMPLES, max_norm=MAX_NORM, mesh=mesh,
-        config=config,
+        parts, optimizer_of(parts), source, batch="constant" if constant else "elastic", max_norm=MAX_NORM,
+        save_every=steps, mesh=mesh, config=config,
     )  # fmt: skip
     for step in trainer.steps(until=steps):
-        for samples in step.batches(of=SAMPLES // trainer.layout.batch_ranks):
+        for samples in step:
             x, y = tensors(samples)
             if "cp" in names:
                 x, y = (whole.chunk(2, dim=1)[mesh.get_local_rank("cp")] for whole in (x, y))

@@ -86,7 +86,7 @@ def rank_main(config: Any, folder: Path, kills: int, wait: bool) -> None:
             super().train_step(given)
             killer.after_backward(getattr(self, "attempt", given))
 
-    settings = {"timeouts": TIMEOUTS, "checksum_every": 1, "min_replicas": REPLICAS if wait else 1}
+    settings = {"timeouts": TIMEOUTS, "compare_every": 1, "min_replicas": REPLICAS if wait else 1}
     trainer = Killed(config, config=settings)
     trainer.metrics_processor.logger = Curve(folder)
     trainer.train()

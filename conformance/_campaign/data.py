@@ -25,7 +25,7 @@ DAMAGED_EVERY: Final = 7
 
 
 class Source:
-    """The samples as bytes, as the ``source`` or the ``data`` of a Trainer."""
+    """The samples as bytes, as the ``data`` of a Trainer."""
 
     def __init__(self, inputs: Tensor, targets: Tensor, batch_size: int) -> None:
         self._rows = torch.cat([inputs, targets], 1)
@@ -186,13 +186,11 @@ class _SplitSampler:
 
 def data_arguments(recipe: Recipe, submission: int) -> dict[str, Any]:
     """Return the Trainer's arguments for the recipe's kind of data."""
-    per_step = BATCH * recipe.data_ranks
-    if recipe.has("source"):
-        return {"source": Source(*parts.samples(recipe), BATCH), "samples_per_step": per_step}
-    if recipe.has("bytes"):
+    if recipe.has("source", "bytes"):
         return {"data": Source(*parts.samples(recipe), BATCH)}
     if recipe.has("list"):
-        return {"data": list(zip(*parts.samples(recipe), strict=True)), "samples_per_step": per_step}
+        rows: Any = list(zip(*parts.samples(recipe), strict=True))
+        return {"data": data.DataLoader(rows, BATCH)}
     return {
         "data": _other_feed(recipe) if recipe.has(*SHARDS, *STREAMS, "drawn") else _map_style(recipe),
         "epochs": recipe.epochs or None,

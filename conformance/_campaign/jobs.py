@@ -89,7 +89,7 @@ JOBS: Final = {
     "source": _job(
         "source",
         "elastic",
-        "others",
+        "values_bytes",
         optimizer="sgd",
         accumulation=1,
         max_norm=0.5,

@@ -40,16 +40,16 @@ def summed_loss(logits: Tensor, targets: Tensor) -> Tensor:
     return (losses * (targets.flatten() >= IGNORED_BELOW)).sum()
 
 
-def weight_of(recipe: Recipe, targets: Tensor) -> int:
-    """Return what a microbatch's loss is a mean over. With a ``source``, the Trainer counts samples."""
-    return len(targets) if recipe.has("source") else max(1, int((targets >= IGNORED_BELOW).sum()))
+def weight_of(targets: Tensor) -> int:
+    """Return what a microbatch's loss is a mean over."""
+    return max(1, int((targets >= IGNORED_BELOW).sum()))
 
 
 def losses(recipe: Recipe, step: int, logits: Tensor, targets: Tensor) -> dict[str, tuple[Tensor, int]]:
     """Return the mean losses of a microbatch with their weights, by their names or else by ""."""
     if overflows(recipe, step):
         logits = _Overflow.apply(logits)  # type: ignore[no-untyped-call]
-    weight = weight_of(recipe, targets)
+    weight = weight_of(targets)
     main = summed_loss(logits, targets) / weight, weight
     if not recipe.has("losses"):
         return {"": main}

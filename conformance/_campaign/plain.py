@@ -31,7 +31,7 @@ class PlainLoop:
         self._state = ScriptState(recipe, self.model, self.optimization)
         self._scaler = parts.scaler(recipe, "cpu")
         self._submission = 0
-        unnamed = (*self.optimization.schedulers[:1], *self._state.others, self._scaler)
+        unnamed = (*self.optimization.schedulers[:1], self._scaler)
         self.objects = self._state.objects | {type(one).__name__: one for one in unnamed if one is not None}
 
     def follow_edits(self, submission: int) -> None:
@@ -96,11 +96,10 @@ class PlainLoop:
         norm = torch.nn.utils.clip_grad_norm_(params, recipe.max_norm or math.inf).item()
         samples = sum(map(len, step.batches))
         is_skipped = not (samples and math.isfinite(norm))
-        has_loss = samples and not recipe.has("source")
         self._combine_buffers(before, samples / (BATCH * accumulation * recipe.data_ranks), is_skipped)
         return SimpleNamespace(
             step=number + 1,
-            loss=sum(sums[name] / weights[name] for name in gradients) if has_loss else math.nan,
+            loss=sum(sums[name] / weights[name] for name in gradients) if samples else math.nan,
             grad_norm=norm,
             weight=sum(weights[name] for name in gradients),
             samples=samples,

@@ -50,7 +50,7 @@ HABITS: Final = (
         "metrics",
         "shares",
         "before",
-        "others",
+        "values_bytes",
         "scaler",
         "overflow",
         "cold",

@@ -81,12 +81,11 @@ class Values:
 
 
 class ScriptState:
-    """Holds the ``objects`` for ``state=``, and ``others``, by the habits of ``recipe``.
+    """Holds the ``objects`` for ``state=``, by the habits of ``recipe``.
 
     state:    every kind of object and value, among them all that the hook is told about each update
     average:  averaged weights, also for the habits that swap them in
     before:   a hook that changes the gradients and the optimizer's options
-    others:   an object in the older argument of that name
     """
 
     def __init__(self, recipe: Recipe, model: nn.Module, optimization: parts.Optimization) -> None:
@@ -96,9 +95,8 @@ class ScriptState:
         device = optimization.params[0].device
         averaged = optimization.params if recipe.has("average", "swap", "brief_swap") else []
         self.average = {str(index): param.detach().clone() for index, param in enumerate(averaged)}
-        self.others = [Progress()] * recipe.has("others")
         self.objects: dict[str, Any] = {"average": self.average} if averaged else {}
-        self._counting: list[Progress | Values] = [*self.others]
+        self._counting: list[Progress | Values] = []
         if optimization.masters:
             self.objects["masters"] = {str(index): each for index, each in enumerate(optimization.masters)}
         if recipe.has("state"):
@@ -120,7 +118,7 @@ class ScriptState:
 
     @property
     def has_after_hook(self) -> bool:
-        return bool(self.objects or self.others)
+        return bool(self.objects)
 
     @torch.no_grad()
     def before_update(self, update: Any) -> None:

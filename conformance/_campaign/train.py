@@ -90,8 +90,7 @@ class Script:
             "scheduler": optimization.schedulers or None,
             "max_norm": recipe.max_norm,
             "state": objects,
-            "others": state.others,
-            "values_bytes": 1 << 17 if recipe.has("others") else 0,
+            "values_bytes": 1 << 17 if recipe.has("values_bytes") else 0,
             "buffers": parts.BUFFER_RULES if recipe.has("buffers") else None,
             "before_update": state.before_update if state.has_before_hook else None,
             "after_update": self._after_update if has_hook else None,
@@ -113,7 +112,7 @@ class Script:
             assert size.global_batch == recipe.replicas * arguments["accumulation"] * BATCH, size
         if not recipe.has("own_gradients"):
             return Trainer(self._model, **arguments)
-        lacking = ("epochs", "max_damaged", "others", "buffers", "mesh", "offload", "losses", "scaler")
+        lacking = ("epochs", "max_damaged", "buffers", "mesh", "offload", "losses", "scaler")
         own = {name: value for name, value in arguments.items() if name not in lacking}
         return Job(dict(self._model.named_parameters()), **own)
 
@@ -179,17 +178,13 @@ class Script:
 
     def _compute(self, step: Any) -> None:
         recipe = self._recipe
-        if recipe.has("source"):
-            for batch in step.batches(of=BATCH) if recipe.max_norm else [step.samples]:
-                inputs, targets = self._decoded(batch)
-                with self._numerics():
-                    torch.autograd.backward(parts.summed_loss(self._model(inputs), targets))
-        elif recipe.has("own_gradients"):
+        if recipe.has("own_gradients"):
             self._submit_gradients(step)
         else:
-            for batch in step:
+            are_bytes = recipe.has("source", "bytes")
+            for batch in step.batches(of=BATCH) if recipe.has("source") else step:
                 with self._numerics():
-                    self._train_on(step, *(self._decoded(batch) if recipe.has("bytes") else batch))
+                    self._train_on(step, *(self._decoded(batch) if are_bytes else batch))
 
     def _decoded(self, samples: list[bytes]) -> tuple[Tensor, ...]:
         return torch.tensor([list(sample) for sample in samples]).to(self._device).chunk(2, 1)
@@ -207,7 +202,7 @@ class Script:
             with self._numerics():
                 loss = parts.summed_loss(self._model(inputs), targets)
                 torch.autograd.backward(loss)
-            step.record(loss.detach(), weight=parts.weight_of(self._recipe, targets))
+            step.record(loss.detach(), weight=parts.weight_of(targets))
         step.submit({name: param.grad for name, param in self._model.named_parameters()})
 
     def _train_on(self, step: Any, inputs: Tensor, targets: Tensor, drawn: Any = 0.0) -> None:
@@ -216,7 +211,7 @@ class Script:
             sums: list[Tensor] = []
             first = self._job.layout.stage == 0
             self._pipeline.step(*([inputs] if first else []), target=targets, losses=sums)
-            step.record(sum(sums), weight=0 if first else parts.weight_of(recipe, targets))
+            step.record(sum(sums), weight=0 if first else parts.weight_of(targets))
             return
         logits = self._model(inputs)
         if self._unsaved is not None:

@@ -492,8 +492,6 @@ def _comparable_steps(
             return f"{UNDISTURBED} has ended earlier"
         own = step.view.first
         expected = others[step.number].view.first
-        if trainer.seeds_by_lineage and own.draws and expected.base != own.base:
-            return "the seeds of a job with source= change with every failed round"
         if expected.shares == own.shares:
             return ""
         if run.has_skipped:

@@ -103,8 +103,6 @@ class Configured(Record):
     """Records that a process has created a fthsdp Trainer, and with which settings.
 
     launched:         whether the process runs under a launcher, and not as a job of its own
-    seeds_by_lineage: whether seeds are derived from the lineage, so that a failed round changes later random
-                      numbers. True if ``Trainer(source=...)`` was given a source with ``tokens``
     hooks:            when the script's hooks run: "before" or "after" an update. The check of learning rates
                       needs this, because a hook may change the rates
     rounds_sums:      whether the Trainer's all-reduce rounds the gradients to 16 bits
@@ -113,7 +111,6 @@ class Configured(Record):
     replicas: int
     ranks: int
     launched: bool
-    seeds_by_lineage: bool
     constant_batch: bool
     stream_ends: tuple[int, ...]
     hooks: tuple[str, ...] = ()

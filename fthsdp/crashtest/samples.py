@@ -63,11 +63,8 @@ def _skipped_places(run: Run, history: History) -> tuple[set[tuple[int, int]], s
 
 def other_content(history: History, expected: History) -> Iterator[Finding]:
     """Yield a finding for each range of sample numbers whose content differs from the undisturbed run's."""
-    assert history.trainer is not None
     known = {ranges: batches for step in expected.steps for ranges, batches in step.shares.items()}
     for step in history.steps:
-        if history.trainer.seeds_by_lineage and step.view.first.draws:
-            continue  # it may augment its samples with other random numbers
         for ranges, batches in step.shares.items():
             if ranges in known and set(map(tuple, batches)) != set(map(tuple, known[ranges])):
                 found = whereabouts(Counter(row for rows in batches for row in rows), expected.steps, 0)

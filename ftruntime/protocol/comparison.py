@@ -1,7 +1,7 @@
 """Checks that the ranks of one position hold the same bits before their gradients count (design 3.10).
 
 Equal lineage means equal bits, unless a memory or processor fault has silently changed one. So in every
-``checksum_every``-th step a contributor's rank checksums each part of its base state while it trains, and
+``compare_every``-th step a contributor's rank checksums each part of its base state while it trains, and
 sends the result to its peers in the other replicas. It votes yes only when it has all of theirs.
 
     checksums received                           verdict    what the rank does
@@ -14,10 +14,10 @@ sends the result to its peers in the other replicas. It votes yes only when it h
     peer is not                                             tried again without it
     most are alike, and it is none of them       SELF       votes no, and exits when the round is given up:
                                                             its replica returns with the majority's state
-    all, and no more than half are alike         UNDECIDED  warns, and votes normally: no majority can
-                                                            tell which is right
-    the same, with ``compare_every``             SPLIT      votes no, and exits for good when the round is
-                                                            given up: else several models are trained
+    all, no more than half are alike, and the    SPLIT      votes no, and exits for good when the round is
+    states differ                                           given up: else several models are trained
+    the same, but only gradients differ          UNDECIDED  warns, and votes normally: kernels may not be
+                                                            deterministic
 
 With a majority, gradients from a corrupt state are therefore never applied. A bit that flips later in the
 round is found by the next comparison.
@@ -42,7 +42,7 @@ from .plan import Plan
 EARLY = 2  # future base states for which peers' checksums are buffered
 WIDTH = 8  # bytes of one part's checksum
 GRADIENT = "the recomputed gradient"
-FIRST_STEPS = (1, 4, 16, 64)  # also compared under ``compare_every``: most mistakes of a script show at once
+FIRST_STEPS = (1, 4, 16, 64)  # also compared: most mistakes of a script show at once
 NAMED = 3  # differing parts listed in a message
 
 
@@ -58,7 +58,6 @@ class Verdict(enum.IntEnum):
 class Comparison:
     """Compares a rank's checksums with those of its peers in other replicas, once in ``every`` steps.
 
-    strict:   whether ``every`` is the job's ``compare_every``, under which a split stops the job
     verdict:  the result for the newest round that is compared (see the module's table)
     accused:  members that differ from the majority, or whose checksums are overdue
     reason:   a description of the problem; "" if none is known
@@ -80,7 +79,6 @@ class Comparison:
         "_recompute_every",
         "_microbatch",
         "_recomputing",
-        "_strict",
         "_state_sums",
         "_gradient_sums",
         "_gradients_alike_at",
@@ -94,9 +92,8 @@ class Comparison:
         position: Position,
         recompute_every: int = 0,
         microbatch: int = 1,
-        strict: bool = False,
     ) -> None:
-        self._every, self._me, self._position, self._strict = every, me, position, strict
+        self._every, self._me, self._position = every, me, position
         self._plan: Plan | None = None  # of the newest round that is compared
         self._recompute_every, self._microbatch = recompute_every, microbatch
         self._recomputing: Lineage = ""  # the state on which the microbatch was last asked for
@@ -125,7 +122,7 @@ class Comparison:
         return self._states_due(plan) or _due(plan, self._recompute_every)
 
     def _states_due(self, plan: Plan) -> bool:
-        return _due(plan, 1 if self._strict and plan.base.step in FIRST_STEPS else self._every)
+        return _due(plan, 1 if self._every and plan.base.step in FIRST_STEPS else self._every)
 
     def blocks_yes(self, plan: Plan) -> bool:
         """Whether this rank must not vote yes, as the checksum comparison is pending or found a fault."""
@@ -292,10 +289,7 @@ class Comparison:
                     self._gradients_alike_at = plan.base.step
         elif complete:
             self.verdict, self.reason = Verdict.UNDECIDED, self._undecided(plan, sums_of)
-            if self._strict:
-                self._split(
-                    plan, {member: sums[: WIDTH * len(self._names)] for member, sums in sums_of.items()}
-                )
+            self._split(plan, {member: sums[: WIDTH * len(self._names)] for member, sums in sums_of.items()})
 
     def _split(self, plan: Plan, states: dict[MemberId, bytes]) -> None:
         """Stop the job (verdict SPLIT) if the replicas' state checksums, ``states``, differ. Gradients are
@@ -320,7 +314,7 @@ class Comparison:
             f"silent corruption: {self._rank(wrong)} differs in {parts} "
             f"at step {plan.base.step} from {len(most)} of {len(plan.contributors)} replicas"
         )
-        if self._strict and GRADIENT not in self.reason:  # the script is the likelier cause
+        if GRADIENT not in self.reason:  # the script is the likelier cause
             self.reason = self.reason.removeprefix("silent corruption: ")
         if own and GRADIENT in self.reason and self._gradients_alike_at >= 0:
             self.reason += f"; its gradients last agreed at step {self._gradients_alike_at}"
@@ -328,12 +322,10 @@ class Comparison:
     def _undecided(self, plan: Plan, sums_of: dict[MemberId, bytes]) -> str:
         other = next(member for member in sums_of if sums_of[member] != sums_of[self._me])
         ranks = " and ".join(self._rank(member) for member in sorted((self._me, other)))
-        since = f"; they were alike at step {self._alike_at}" if self._alike_at >= 0 else ""
-        if self._parts(sums_of[self._me], sums_of[other]).startswith(GRADIENT):
-            since = "; set recompute_every to 0 if kernels are not deterministic"
         return (
             f"silent corruption: {ranks} differ in {self._parts(sums_of[self._me], sums_of[other])} at step "
-            f"{plan.base.step}, and no majority tells which is right, so training goes on{since}"
+            f"{plan.base.step}, and no majority tells which is right, so training goes on; set "
+            "recompute_every to 0 if kernels are not deterministic"
         )
 
     def _gist(self) -> str:

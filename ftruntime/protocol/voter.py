@@ -186,12 +186,7 @@ class Voter(Shard):
         if self._comparison is None:
             c = self._config
             self._comparison = Comparison(
-                c.compare_every or c.checksum_every,
-                self.me,
-                self.position,
-                c.recompute_every,
-                c.microbatch,
-                strict=c.compare_every > 0,
+                c.compare_every, self.me, self.position, c.recompute_every, c.microbatch
             )
         return self._comparison
 
@@ -243,7 +238,7 @@ class Voter(Shard):
         """Exit after a mismatch of checksums, once the round is dropped and all peers know the result too.
 
         If this rank differs from the majority, its replica restarts and fetches the majority's state. If
-        there is no majority and ``compare_every`` is set, it exits for good, which stops the job.
+        there is no majority among the states, it exits for good, which stops the job.
         """
         found = self._comparison
         if (

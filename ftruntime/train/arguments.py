@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypedDict
+from typing import Any, Final, Literal, TypedDict
 
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
@@ -19,11 +19,20 @@ from .state.named_losses import TrainedBy
 from .state.objects import Stateful
 from .update import Schedule, UpdateHook
 
+# Fields of ``JobConfig`` that follow from an argument, and so are no keys of ``config``.
+ARGUMENT_OF: Final = {
+    "job": "job",
+    "batch": "batch",
+    "save_last": "save_last",
+    "checkpoint_every": "save_every",
+    "samples_per_step": "accumulation",
+}
+
 
 class Config(TypedDict, total=False):
     """Settings for ``Trainer(config=...)``. docs/resume.md says which of them replicas must share.
 
-    The other fields of ``JobConfig`` are accepted too. ``checksum_every`` is a legacy alias (docs/train.md).
+    The other fields of ``JobConfig`` are accepted too, unless an argument of the Trainer sets them.
 
     min_replicas:      the job waits while fewer replicas than this can train (default 1)
     lr_scaling:        how the learning rate follows an elastic batch that has shrunk (default ``sqrt``)
@@ -56,7 +65,6 @@ class Config(TypedDict, total=False):
     milestone_every: int
     on_unreadable: Literal["wait", "skip"]
     compare_every: int
-    checksum_every: int
     not_finite: Literal["skip", "exclude"]
     max_skipped: int
     stragglers: Literal["ignore", "name", "ease", "replace"]
@@ -97,11 +105,8 @@ class Arguments:
     audit: bool
     metrics: Sequence[str]
     # A plain ``Job`` lacks these.
-    source: Any = None
     epochs: int | None = None
     max_damaged: int = 0
-    samples_per_step: int | None = None
-    others: Sequence[Stateful] = ()
     mesh: DeviceMesh | None = None
     offload: bool = False
     losses: Mapping[str, TrainedBy] | None = None
@@ -115,10 +120,10 @@ class Arguments:
                 raise ConfigError(f"{name} is {hook!r}: it must be a function")
         if self.max_norm and not self.max_norm > 0:
             raise ConfigError(f"max_norm is {self.max_norm}: it must be positive, or 0 for no clipping")
-        if (self.source is None) == (self.data is None):
-            raise ConfigError("the Trainer needs its data once: write Trainer(model, optimizer, loader)")
         if not isinstance(self.config, Mapping | None):
             raise ConfigError(f"config is a {type(self.config).__name__}: give a dict of settings")
+        for key in sorted(ARGUMENT_OF.keys() & (self.config or {}).keys()):
+            raise ConfigError(f"config has no setting {key!r}: use the argument {ARGUMENT_OF[key]}=")
         if self.scaler is not None and (self.config or {}).get("not_finite") == "exclude":
             raise ConfigError(
                 "not_finite is exclude, which would blame a replica for each overflow of scaler=: use skip"
@@ -143,31 +148,14 @@ class Arguments:
     def settings(self) -> dict[str, Any]:
         """Return the fields of ``JobConfig`` that the arguments and ``config`` set."""
         config = self.config or {}
-        explicit = {
-            "job": ("job", None if self.job == "job" else self.job),
-            "batch": ("batch", self.batch),
-            "checkpoint_every": ("save_every", self.save_every or None),
-            "samples_per_step": ("samples_per_step", self.samples_per_step),
-        }
-        for key, (argument, value) in explicit.items():
-            if value is not None:
-                check_agrees(config, key, value, f"{argument}={value!r}")
         ramps = isinstance(self.accumulation, Mapping)
         if fewest := fewest_replicas():  # replicas come and go, which must change neither batch nor rate
             config = {"min_replicas": fewest, **config}
-        batch = config.get("batch", self.batch or ("constant" if ramps or fewest else "elastic"))
+        batch = self.batch or ("constant" if ramps or fewest else "elastic")
         if ramps and batch != "constant":
             raise ConfigError(
                 f"a batch that ramps up needs batch='constant', not {batch!r}: leave batch= out"
             )
         if self.save_last is not None:
-            check_agrees(config, "save_last", self.save_last, f"save_last={self.save_last}")
             config = {**config, "save_last": self.save_last}
         return {"job": job_name(self.job), "batch": batch, "checkpoint_every": self.save_every, **config}
-
-
-def check_agrees(config: Mapping[str, Any], key: str, value: object, origin: str) -> None:
-    """Raise ConfigError if ``config`` sets ``key`` to anything but ``value``. ``origin`` names the source of
-    ``value`` for the error message."""
-    if config.get(key, value) != value:
-        raise ConfigError(f"config has {key}={config[key]!r}, which contradicts {origin}: remove it there")

@@ -15,11 +15,11 @@ import xxhash
 
 from ftruntime.driver.compute_memory import host_pieces
 from ftruntime.memory import host_bytes
-from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, load
+from ftruntime.protocol.config import RETIRED, CatchUp, Ftar, JobConfig, load
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.rank_memory import GRADIENT_VALUE_BYTES, default_held_bytes, most_chunk_bytes
 
-from .arguments import check_agrees
+from .arguments import ARGUMENT_OF
 from .membership.environment import Environment
 from .model.replica_collectives import gathered, largest_each
 from .state.trainee import TorchTrainee
@@ -30,7 +30,7 @@ RANGE_BYTES: Final = 64 << 20  # of a state: five seconds at 100 Mbit/s
 COMPARE_EVERY: Final = 100
 FAST_DIGEST: Final = "x"  # begins the digest of a state of which some rank has used XXH3
 BLAKE_BYTES: Final = 4 << 20
-DEFAULTS: Final = {"stragglers": "ease"}
+DEFAULTS: Final = {"stragglers": "ease", "compare_every": COMPARE_EVERY}
 
 
 def job_config(
@@ -43,21 +43,20 @@ def job_config(
     settings = dict(settings)
     if not isinstance(same_data := settings.pop("same_data", True), bool):  # the protocol does not know it
         raise ConfigError(f"same_data is {same_data!r}: give True or False")
-    for name in settings.keys() - set(JobConfig.__struct_fields__):
-        (close,) = difflib.get_close_matches(name, [*JobConfig.__struct_fields__, "same_data"], 1, 0)
+    known = {*JobConfig.__struct_fields__, "same_data"} - RETIRED
+    for name in settings.keys() - known:
+        (close,) = difflib.get_close_matches(name, known - ARGUMENT_OF.keys(), 1, 0)
         raise ConfigError(f"config has no setting {name!r}: did you mean {close!r}?")
-    check_agrees(settings, "replicas", me.replicas, f"the launcher's {me.replicas} replicas")
-    check_agrees(settings, "ranks_per_replica", me.ranks, f"the replica's {me.ranks} ranks")
+    _check_agrees(settings, "replicas", me.replicas, f"the launcher's {me.replicas} replicas")
+    _check_agrees(settings, "ranks_per_replica", me.ranks, f"the replica's {me.ranks} ranks")
     buckets = (*(GRADIENT_VALUE_BYTES * group.elements for group in trainee.groups), *more_buckets)
-    # The size is part of the digest: jobs with a source keep that of the first release.
-    largest = DEVICE_CHUNK_BYTES if more_buckets and not trainee.place.on_cpu else CHUNK_BYTES
+    largest = CHUNK_BYTES
     if not trainee.place.on_cpu:
-        largest = min(largest, most_chunk_bytes(sum(buckets), Ftar().slots))
+        largest = min(DEVICE_CHUNK_BYTES, most_chunk_bytes(sum(buckets), Ftar().slots))
     chunk = min(largest, max(1024, max(buckets, default=0) // me.replicas // 16 * 16))
     ftar = settings.get("ftar", {})
     if not isinstance(ftar, Ftar):
         ftar = {"buckets": buckets, "chunk_bytes": chunk, "sums": _sums(me, trainee), **ftar}
-    settings = {"compare_every": 0 if "checksum_every" in settings else COMPARE_EVERY, **settings}
     catching_up = settings.get("catch_up", {})
     sums = ftar.sums if isinstance(ftar, Ftar) else ftar["sums"]
     if sums in ("ftar", "nccl") and not (trainee.place.on_cpu or isinstance(catching_up, CatchUp)):
@@ -76,6 +75,12 @@ def job_config(
         )
     catch_up = _fitted(trainee, config.catch_up, sum(config.ftar.buckets))
     return msgspec.structs.replace(config, catch_up=catch_up)
+
+
+def _check_agrees(settings: Mapping[str, Any], key: str, value: object, origin: str) -> None:
+    """Raise ConfigError if ``settings`` set ``key`` to anything but ``value``, which ``origin`` has given."""
+    if settings.get(key, value) != value:
+        raise ConfigError(f"config has {key}={settings[key]!r}, which contradicts {origin}: remove it there")
 
 
 def _sums(me: Environment, trainee: TorchTrainee) -> str:

@@ -106,7 +106,7 @@ class RankProcess:
             return
         self._execution = entry.execution
         self.audit |= self._execution.audit
-        if takes_scales(trainee.place, self.config) and me.layouts is None and self._script.form.totals:
+        if takes_scales(trainee.place, self.config) and me.layouts is None:
             trainee._narrow_buckets = self.body.gradients.narrow_buckets()
         self._open_feed(self.config)
         self.drivers = [self._execution.driver(self._settings(self.config, me.position), entry.shelf)]

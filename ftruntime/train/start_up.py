@@ -41,7 +41,7 @@ from ftruntime.seams import Ranges
 
 from .admission.first_data import check_first_data
 from .admission.self_test import SelfTest
-from .arguments import Arguments, check_agrees
+from .arguments import Arguments
 from .checkpoints._shared_folder import refuse_unshared
 from .checkpoints.dcp_storage import TorchShelf
 from .checkpoints.initial_state import adopt_initial_state, is_stored, keep_initial_state
@@ -57,7 +57,7 @@ from .feeds.iterated import IteratedFeed
 from .feeds.ramp import Ramp
 from .feeds.source import SourceFeed
 from .loop.body import Body
-from .loop.forms import LoopForm, SourceForm
+from .loop.forms import DataForm
 from .membership.environment import Environment
 from .membership.failure_report import MisfitError, final_refusals
 from .membership.restarts import Request
@@ -109,7 +109,7 @@ class Script(NamedTuple):
     settings: dict[str, Any]
     accumulation: int | None
     ramp: Ramp | None
-    form: LoopForm
+    form: DataForm
     standalone: Standalone | None
     request: Request | None = None
     phase: Phase | None = None
@@ -159,7 +159,7 @@ class StartUp:
     def enter(self, body: Body, execution: type[Execution]) -> Entry:
         """Run all stages, or only the first two if the job has finished this phase."""
         script, trainee = self._script, self.trainee
-        samples = self._samples(script.given.samples_per_step, script.accumulation)
+        samples = self._samples(script.accumulation)
         self.config = self._configured(samples, execution)
         me, resumption = self._me, self._resumption
         if self.phase.end is not None:
@@ -258,30 +258,16 @@ class StartUp:
         return None
 
     @final_refusals()
-    def _samples(self, samples: int | None, accumulation: int | None) -> int:
+    def _samples(self, accumulation: int | None) -> int:
         """Return the number of samples that a replica trains in a step."""
-        ranks = self._layout.batch_ranks
         if accumulation is not None and accumulation < 1:
             raise ConfigError(f"accumulation is {accumulation}: it must be at least 1")
         if accumulation is not None and accumulation > 1 and isinstance(self._feed, SourceFeed):
             raise ConfigError("a source gives one batch for a step: use step.batches(of=), not accumulation=")
-        if samples is None:
-            batch = self._feed.whole_batch if isinstance(self._feed, SourceFeed) else self._feed.batch
-            if not batch:
-                raise ConfigError("the data has no batch size: give a DataLoader, or a source a batch_size")
-            samples = batch * ranks * (accumulation or 1)
-        elif accumulation is not None:
-            self._feed.batch = self._feed.batch or max(1, samples // (ranks * accumulation))
-            if samples != self._feed.batch * ranks * accumulation:
-                raise ConfigError(
-                    f"samples_per_step is {samples}, which is not {accumulation} microbatches of "
-                    f"{self._feed.batch} on {ranks} ranks: change it, or leave accumulation out"
-                )
-        if accumulation is not None:
-            origin = f"accumulation={accumulation}, which makes {samples} samples"
-            check_agrees(self._script.settings, "samples_per_step", samples, origin)
-        self._layout.check_batch(samples)
-        return samples
+        batch = self._feed.whole_batch if isinstance(self._feed, SourceFeed) else self._feed.batch
+        if not batch:
+            raise ConfigError("the source has no batch_size: set it to the samples of a rank in a step")
+        return batch * self._layout.batch_ranks * (accumulation or 1)
 
     def _configured(self, samples: int, execution: type[Execution]) -> JobConfig:
         """Build the job's configuration, and load a checkpoint if joining or resuming the job requires
@@ -343,8 +329,7 @@ class StartUp:
             same_data = False
             if me.position == 0:
                 say(f"replica {me.replica}: the script draws its data with {draw} {WITHOUT_SEED}")
-        # A launched job with source= draws by its id, and may be of a release that has stored no settings.
-        if program is not None and (script.standalone or not isinstance(script.form, SourceForm)):
+        if program is not None:
             of_order = partial(order_seed, self._feed)
             choose = partial(
                 choose_seeds, me, self._resumption, program.own, of_order, bool(self.phase.earlier)
@@ -446,7 +431,7 @@ class StartUp:
         if self._finished_job.may_refuse:
             self._finished_job.write(partial(self._store_initial_state, shelf, named, adopts=False))
             return shelf
-        return self._store_initial_state(shelf, named, self._script.form.adopts_state)
+        return self._store_initial_state(shelf, named, adopts=True)
 
     def _store_initial_state(
         self, shelf: TorchShelf | None, named: Callable[[], TorchShelf | None], adopts: bool

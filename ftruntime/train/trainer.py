@@ -24,10 +24,9 @@ from ftruntime.protocol.errors import ConfigError
 from .arguments import Arguments, Config
 from .job import Inspected, Job
 from .loop.forgotten import ForgottenState
-from .loop.forms import DataForm, SourceForm
+from .loop.forms import DataForm
 from .loop.gradients import Gradients
 from .loop.guards import Guards, StateGuards, refuse_ddp
-from .loop.step import needs_data
 from .membership.failure_report import final_refusals
 from .model.bucket_groups import check_distinct_names, device_of, one_module
 from .model.layout import ReplicaLayout
@@ -51,7 +50,7 @@ class Trainer(Job):
 
     model:             A module, or a list of this rank's pipeline stages.
     optimizer:         One optimizer, a list of them, or a container with a ``step`` method.
-    data:              A DataLoader or a feed (docs/data.md). It is usually given as the third argument.
+    data:              A DataLoader or a feed (docs/data.md).
     epochs:            The job ends when every sample was trained this often.
     max_damaged:       How many unreadable samples a process may skip.
     accumulation:      The number of microbatches per rank and step. A dict such as ``{0: 1, 1000: 4}`` maps a
@@ -82,27 +81,22 @@ class Trainer(Job):
     losses:            The names for ``step.backward(name=)``, each with the module or parameters that it
                        trains.
     scaler:            A ``torch.amp.GradScaler``, for float16. The Trainer scales, unscales and updates it.
-
-    ``source``, ``others`` and ``samples_per_step`` are older spellings (docs/train.md).
     """
 
     def __init__(
         self,
         model: nn.Module | Sequence[nn.Module],
         optimizer: Any,
-        source: Any = None,
+        data: Any,
         *,
-        data: Any = None,
         epochs: int | None = None,
         max_damaged: int = 0,
         accumulation: int | Mapping[int, int] | None = None,
-        samples_per_step: int | None = None,
         batch: str | None = None,
         lr: Schedule | None = None,
         scheduler: Any = None,
         max_norm: float = 0.0,
         state: Mapping[str, Stateful | dict[str, Any]] | None = None,
-        others: Sequence[Stateful] = (),
         values_bytes: int = 0,
         buffers: Mapping[str, str] | None = None,
         before_update: UpdateHook | None = None,
@@ -124,18 +118,15 @@ class Trainer(Job):
         given = Arguments(
             model=model,
             optimizer=optimizer,
-            source=source,
             data=data,
             epochs=epochs,
             max_damaged=max_damaged,
             accumulation=accumulation,
-            samples_per_step=samples_per_step,
             batch=batch,
             lr=lr,
             scheduler=scheduler,
             max_norm=max_norm,
             state=state,
-            others=others,
             values_bytes=values_bytes,
             buffers=buffers,
             before_update=before_update,
@@ -164,15 +155,12 @@ class Trainer(Job):
         if layout.stages == 1:
             check_distinct_names(model)
         buffers = Buffers(model, given.buffers or {}, device_of(model))
-        form = SourceForm if callable(getattr(given.source, "tokens", None)) else DataForm
         if given.scaler is not None and layout.stages > 1:
             raise ConfigError(
                 "scaler= does not work in a pipeline, whose schedule runs backward: use bfloat16"
             )
-        if given.scaler is not None and form is SourceForm:
-            raise needs_data("scaler=")
-        make_form = form if given.scaler is None else partial(DataForm, scaler=given.scaler)
-        return Inspected(model, optimizers, layout, buffers, make_form, TorchTrainee)
+        form = partial(DataForm, scaler=given.scaler)
+        return Inspected(model, optimizers, layout, buffers, form, TorchTrainee)
 
     def _process_of(self, script: Script) -> RankProcess:
         me = self.me

@@ -41,7 +41,7 @@ HABITS: Final = (
         "swap",
         "state metrics",
         "state before",
-        "others",
+        "values_bytes",
         "scaler overflow",
         "overflow",
     ),
@@ -56,9 +56,9 @@ CONFIGS: Final[tuple[dict[str, Any], ...]] = (
     {"catch_up": {"mode": "zeros"}},
     {"gradient_retention": "none"},
     {"gradient_retention": "host"},
-    {"checksum_every": 2},
-    {"milestone_every": 6},
     {"compare_every": 2},
+    {"milestone_every": 6},
+    {"compare_every": 1},
     {"recompute_every": 3},
     {"duplicate_every": 3},
     {"not_finite": "exclude"},
@@ -104,8 +104,6 @@ def _with_numerics(recipe: Recipe, decks: _Decks) -> Recipe:
     # These need equal bits from two computations: the two settings, and ranks that each train a copy.
     needs_equal_bits = recipe.config.keys() & {"recompute_every", "duplicate_every"} or "tp" in recipe.layout
     excluded = ["noise", ALL_NUMERICS] if needs_equal_bits else []
-    if recipe.data == "source":  # it seeds from the lineage, so a step that is trained again draws otherwise
-        excluded += ["dropout", ALL_NUMERICS]
     if recipe.model == "balanced":  # noise moves its router's gradient by more than two runs foretell
         excluded += [ALL_NUMERICS]
     if recipe.cluster == "gpu":

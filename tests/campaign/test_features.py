@@ -46,7 +46,7 @@ UNUSED_SETTINGS = {
         FROM_THE_TRAINER,
     ),
     "min_replicas": "it only makes the job wait, and two replicas are lost at once in every job",
-    "checksum_every": "it is the older form of compare_every",
+    "checksum_every": "it has no effect",
     "catch_up.held_bytes": "it only shortens catch_up.window",
     "stragglers": "timing decides what it does; the simulator and tests/train check it",
     "prove": "it only refuses replicas; it is on in every job with a warm-up",
@@ -95,7 +95,7 @@ def subclasses(kind):
 
 
 def test_every_way_to_feed_data_is_in_a_job_with_each_kind_of_batch(arguments):
-    data = [(given.get("data", given.get("source")), given["batch"]) for given in arguments]
+    data = [(given["data"], given["batch"]) for given in arguments]
     inner = [getattr(each, "dataset", None) for each, _ in data]
     inner += [part.dataset for each in inner for part in getattr(each, "datasets", ())]
     offered = {getattr(feeds, name) for name in feeds.__all__}

@@ -10,9 +10,7 @@ from fthsdp.crashtest.records import Configured, Struck, Update
 from fthsdp.crashtest.report import FailedCase
 from fthsdp.crashtest.run import Run
 
-TRAINER = Configured(
-    replicas=3, ranks=1, launched=True, seeds_by_lineage=False, constant_batch=True, stream_ends=()
-)
+TRAINER = Configured(replicas=3, ranks=1, launched=True, constant_batch=True, stream_ends=())
 
 
 def update(step, *contributors):

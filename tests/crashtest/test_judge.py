@@ -33,9 +33,7 @@ from fthsdp.crashtest.report import Report
 from fthsdp.crashtest.run import Run, Submission
 
 STEPS = 8
-TRAINER = Configured(
-    replicas=2, ranks=1, launched=True, seeds_by_lineage=False, constant_batch=False, stream_ends=()
-)
+TRAINER = Configured(replicas=2, ranks=1, launched=True, constant_batch=False, stream_ends=())
 STRUCK = Struck(fault=0, point="compute.launch", step=0)
 KILLED = v.JobKilled(step=0, point="compute.launch")
 REPEATS = "step 5: a restarted replica trains samples again: 1 from step 0. In all, 3 samples are repeated"

@@ -57,6 +57,8 @@ def data_of(kind: str, size: int, folder: Path) -> dict[str, Any]:
             self.next = state["next"]
 
     class Source:
+        batch_size = BATCH * ACCUMULATION
+
         def tokens(self, stream: int, index: int) -> bytes:
             return b"%d" % read(index * 16 + stream)
 
@@ -87,8 +89,9 @@ def train(kind: str, path: str, steps: int, ranks: int, batch: str, kill: bool) 
         model,
         torch.optim.Adam(model.parameters(), lr=1.0, betas=(0.0, 0.0), eps=1e-20),
         **data_of(kind, size, folder),
-        samples_per_step=samples,
-        config={"lr_scaling": "none", "batch": batch},
+        accumulation=None if kind == "source" else ACCUMULATION,
+        batch=batch,
+        config={"lr_scaling": "none"},
         after_update=updates.append,
     )
     for step in job.steps(until=None if kind == "map" else steps):

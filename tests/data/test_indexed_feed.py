@@ -69,7 +69,7 @@ def test_without_failures_the_batches_are_those_of_the_plain_loader(drop_last):
 
 ALL = list(range(37))
 EVERY_SAMPLE = {
-    "list": lambda: ALL,
+    "in order": lambda: DataLoader(ALL, 2),
     "shuffle": lambda: DataLoader(ALL, 2, shuffle=True),
     "distributed": lambda: DataLoader(ALL, 2, sampler=td.DistributedSampler(ALL, 2, 1)),
     "subset": lambda: DataLoader(range(99), 2, sampler=td.SubsetRandomSampler(ALL)),
@@ -87,7 +87,7 @@ def test_each_epoch_trains_each_sample_once_despite_failures(kind, batch):
 
 
 def test_the_streams_of_a_replica_that_never_returns_are_finished_by_the_others():
-    job = FedJob(lambda: list(range(200)), epochs=1, config={"max_stream_lag": 512})
+    job = FedJob(lambda: DataLoader(range(200), 4), epochs=1, config={"max_stream_lag": 512})
     del job.feeds[1]
     assert sorted(job.run().values()) == list(range(200)) and job.steps == 50
 
@@ -128,10 +128,10 @@ def test_a_job_of_another_shape_finishes_the_epoch():
 
 
 def test_a_checkpoint_past_all_epochs_of_other_data_is_refused():
-    first = FedJob(lambda: range(300)).run(20)
+    first = FedJob(lambda: DataLoader(range(300), 4)).run(20)
     config, state = {"origin": Origin(first.steps, first.ledger)}, first.feeds[0][0].state.state_dict()
     with pytest.raises(ConfigError, match="160 samples in, past the last epoch"):
-        FedJob(lambda: ALL, state=state, config=config, epochs=3)
+        FedJob(lambda: DataLoader(ALL, 4), state=state, config=config, epochs=3)
     # Each repetition counts, so the same epochs now reach past the checkpoint.
     config["batch"] = "constant"
     assert FedJob(lambda: Repeated(DataLoader(ALL), 2), state=state, config=config, epochs=3).run().values()
@@ -173,7 +173,7 @@ def test_damaged_samples_are_skipped_counted_and_named(capfd):
 
 
 def test_damage_over_the_limit_is_raised_at_its_step_with_the_traceback_of_the_worker():
-    with closing(FedJob(lambda: Numbers(37, {1, 9}), 1, max_damaged=1)) as job:
+    with closing(FedJob(lambda: DataLoader(Numbers(37, {1, 9}), 4, num_workers=1), 1, max_damaged=1)) as job:
         job.run(2)
         with pytest.raises(SampleError, match=r"^sample 9 cannot be read .* max_damaged above 1$") as raised:
             job.step()
@@ -302,12 +302,12 @@ class ByLength(td.SequentialSampler):
         (lambda: feed_of((ALL, ALL)), "TensorDataset"),
         (lambda: feed_of(iter(ALL)), "Sharded"),
         (lambda: feed_of(lambda: 1), "RandomBatches"),
-        (lambda: feed_of([]), "no samples"),
+        (lambda: feed_of(ALL), r"give DataLoader\(data, batch_size"),
+        (lambda: feed_of(DataLoader([])), "no samples"),
         (lambda: feed_of(ALL, epochs=0.5), "epochs is 0.5"),
         (lambda: feed_of(ToldSource(), epochs=1), "known end"),
         (lambda: feed_of(DataLoader(ALL, sampler=ByLength(ALL))), "ByLength gives another order each time"),
         (lambda: feed_of(DataLoader(ALL, sampler=td.WeightedRandomSampler([0, 0], 2))), "weights"),
-        (lambda: FedJob(lambda: DataLoader(ALL, 3)), "multiple of 3"),
         (lambda: FedJob(lambda: RandomBatches(np.random.default_rng(0).random, 1)), "one seed"),
         (lambda: Mixture([ALL, ALL], [1]), "each of 2"),
     ],

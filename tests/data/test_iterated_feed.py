@@ -225,7 +225,7 @@ def test_hugging_face_streams_are_sharded_and_resumed(tmp_path):
     from datasets.distributed import split_dataset_by_node
 
     table = datasets.Dataset.from_dict({"id": range(480), "tokens": [[i, 1, 2] for i in range(480)]})
-    job = FedJob(lambda: table, samples=64, epochs=1).run()
+    job = FedJob(lambda: DataLoader(table.with_format("torch"), 64), samples=64, epochs=1).run()
     job.close()
     assert job.values("tokens") == list(table["tokens"])
 

@@ -8,7 +8,7 @@ import random
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from itertools import count, product
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -20,10 +20,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.train.feeds import Batch, Sharded, Share, feed_of
+from ftruntime.train.feeds import Sharded, Share, feed_of
 from ftruntime.train.feeds._shard_seeds import ShardSeeds
 from ftruntime.train.feeds.content import seeded
-from ftruntime.train.loop.forms import SourceForm
 from tests.data.fed import FedJob
 from tests.data.seeded_streams import (
     BATCH,
@@ -369,16 +368,6 @@ def test_a_loader_that_cannot_be_copied_gets_one_line_whose_remedy_works(held):
     with pytest.raises(ConfigError, match=r"^Rows cannot be copied .*give Sharded.*$"):
         FedJob(make)
     assert sorted(FedJob(lambda: Sharded(make, BATCH)).run(4).values(0)) == list(range(ROWS))
-
-
-def test_the_legacy_loop_keeps_the_seeds_of_its_stored_jobs():
-    def mask(stream):
-        attempt = Mock(config=JobConfig(2, 1), batches=[Batch([b""], 1)])
-        attempt.work = Mock(base="a" * 16, step=0, ranges=(SampleRange(stream, 0, 1),))
-        SourceForm(Mock(seed_offset=0), None, torch.device("cpu"), ()).begin(attempt)
-        return torch.dropout(torch.ones(64), 0.5, train=True).tolist()
-
-    assert mask(0) == mask(1) and torch.initial_seed() == int("a" * 15, 16)
 
 
 def _openings(library, draws):

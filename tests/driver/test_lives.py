@@ -122,8 +122,8 @@ def test_the_deadline_for_joining_allows_for_work_and_doubles_until_a_life_joins
 
 PRINTS = """
 import time, torch, fthsdp
-model = torch.nn.Linear(1, 1)
-job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), data=[torch.ones(1)], samples_per_step=1)
+model, data = torch.nn.Linear(1, 1), torch.utils.data.DataLoader([torch.ones(1)])
+job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), data)
 for step in job.steps(10**6):
     for x in step:
         step.backward(model(x).mean())

@@ -24,6 +24,8 @@ import time, torch, torch.distributed as dist
 from ftruntime.train import Trainer
 
 class Source:
+    batch_size = 2
+
     def tokens(self, stream, index):
         return bytes([stream % 5, index % 5])
 
@@ -32,10 +34,11 @@ torch.manual_seed(0)
 torch.set_num_threads(1)
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-trainer = Trainer(model, optimizer, Source(), samples_per_step=2, config={"checkpoint_every": 100000})
+trainer = Trainer(model, optimizer, Source(), save_every=100000)
 for step in trainer.steps(until=100_000):
     time.sleep(0.1)
-    model(torch.tensor([list(s) for s in step.samples]).float()).pow(2).sum().backward()
+    for samples in step:
+        step.backward(model(torch.tensor([list(s) for s in samples]).float()).pow(2).mean())
     if not step.warm_up:
         print("step", step.number, flush=True)
 """

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def config():
-    return msgspec.structs.replace(CONFIG, checksum_every=1)
+    return msgspec.structs.replace(CONFIG, compare_every=1)
 
 
 def test_a_replica_with_a_flipped_bit_is_named_and_returns_with_the_others_state(cluster):
@@ -24,7 +24,7 @@ def test_a_replica_with_a_flipped_bit_is_named_and_returns_with_the_others_state
     cluster.everyone(4)
     assert [cluster.launcher.life(r) for r in range(3)] == [0, 1, 0], "nobody else has left"
     said = (cluster.folder / "1-1-0.err").read_text()
-    assert "silent corruption: rank 1/1 differs in parameters at step" in said
+    assert "rank 1/1 differs in parameters at step" in said
     assert "from 2 of 3 replicas; it is to be started anew" in said
     result, log = cluster.verdict()
     assert result.ok, result.failures

@@ -142,7 +142,7 @@ def test_a_damaged_checkpoint_is_skipped() -> None:
 
 # -- found by the replicas themselves --------------------------------------------------------------
 
-COMPARED = {"overrides": {"checksum_every": 1}, "steps": 12}
+COMPARED = {"overrides": {"compare_every": 1}, "steps": 12}
 
 
 @pytest.mark.parametrize("fidelity", ["fingerprint", "tensor"])
@@ -160,7 +160,7 @@ def test_comparing_states_identifies_the_corrupt_replica(fidelity: str) -> None:
 def test_comparing_equal_states_changes_nothing() -> None:
     plain, compared = (
         run([], ranks_per_replica=6),
-        run([], ranks_per_replica=6, overrides={"checksum_every": 1}),
+        run([], ranks_per_replica=6, overrides={"compare_every": 1}),
     )
     assert compared.emulation.messages > plain.emulation.messages
     heads = [[entry[4:9] for entry in ran.of("head")] for ran in (plain, compared)]

@@ -25,7 +25,7 @@ def tainted_steps(ran):
 
 @pytest.mark.parametrize("fidelity", ["fingerprint", pytest.param("tensor", marks=pytest.mark.slow)])
 def test_a_faulty_gpu_exits_before_its_wrong_gradient_is_committed(fidelity):
-    job = {"batch": "constant", "restart_seconds": 30.0, "overrides": {"checksum_every": 1}}
+    job = {"batch": "constant", "restart_seconds": 30.0, "overrides": {"compare_every": 1}}
     ran = run(FAULTY, recompute_every=1, fidelity=fidelity, **job)
     (exit,) = ran.of("exit")
     assert "silent corruption: rank 1/1 differs in the recomputed gradient of bucket 0 at" in exit[4]

@@ -103,7 +103,7 @@ def test_orders_keep_the_guarantees_while_replicas_fail(seed):
         faults="table",
         mtbf_minutes=3,
         seed=seed,
-        overrides={"checksum_every": 1},  # the table includes silent corruption
+        overrides={"compare_every": 1},  # the table includes silent corruption
     )
     assert job.result.ok, job.result.failures
     assert job.head.finished and job.head.end.step < 24

@@ -19,9 +19,9 @@ NAMES = ("weight", "bias")
 GOOD, BAD = b"a" * 8 + b"b" * 8, b"a" * 8 + b"c" * 8
 
 
-def compared(*others, own=GOOD, step=4, every=2, strict=False):
+def compared(*others, own=GOOD, step=4, every=2):
     """A rank of replica 0 that has heard ``others``, one of each further replica."""
-    comparison, out = Comparison(every, life(0), 1, strict=strict), []
+    comparison, out = Comparison(every, life(0), 1), []
     plan = train_plan(CONFIG, step, lives(*range(1 + len(others))))
     comparison.begin(plan, out)
     comparison.summed(plan.base.lineage, own, NAMES, out)
@@ -43,11 +43,11 @@ def test_a_rank_votes_yes_when_the_checksums_of_all_peers_match():
 def test_a_rank_that_differs_from_the_majority_is_named_before_all_checksums_arrive():
     comparison, _, _ = compared(GOOD, GOOD, BAD)
     assert (comparison.verdict, comparison.accused) == (Verdict.PEER, (life(3),))
-    assert comparison.reason == "silent corruption: rank 3/1 differs in bias at step 4 from 3 of 4 replicas"
+    assert comparison.reason == "rank 3/1 differs in bias at step 4 from 3 of 4 replicas"
     comparison, _, _ = compared(GOOD, GOOD, None, own=BAD)
     assert comparison.verdict is Verdict.OPEN, "two of four are not most"
     comparison, _, _ = compared(GOOD, GOOD, own=BAD)
-    assert comparison.verdict is Verdict.SELF and comparison.reason.startswith("silent corruption: rank 0/1 ")
+    assert comparison.verdict is Verdict.SELF and comparison.reason.startswith("rank 0/1 ")
 
 
 def test_the_checksum_timer_is_set_once_a_round_after_the_own_checksum_is_ready():
@@ -73,19 +73,12 @@ def test_losing_a_silent_peer_does_not_hide_the_own_corruption():
 
 
 def test_compare_every_checks_early_steps_and_stops_a_job_without_a_majority():
-    comparison, plan, _ = compared(BAD, every=100, strict=True)
+    comparison, plan, _ = compared(BAD, every=100)
     assert comparison.verdict is Verdict.SPLIT and comparison.blocks_yes(plan)
     assert comparison.reason.startswith("rank 0/1 and rank 1/1 differ in bias at step 4")
-    comparison, _, _ = compared(GOOD, BAD, every=100, strict=True)
+    comparison, _, _ = compared(GOOD, BAD, every=100)
     assert comparison.reason == "rank 2/1 differs in bias at step 4 from 2 of 3 replicas"
-    assert not compared(BAD, step=5, every=100, strict=True)[2]
-
-
-def test_a_mismatch_between_two_replicas_blames_neither_and_is_reported_once():
-    comparison, plan, _ = compared(BAD)
-    assert comparison.verdict is Verdict.UNDECIDED and not comparison.blocks_yes(plan)
-    assert "rank 0/1 and rank 1/1 differ in bias at step 4, and no majority" in comparison.remark()
-    assert comparison.remark() == ""
+    assert not compared(BAD, step=5, every=100)[2]
 
 
 def test_checksums_stored_for_other_states_are_bounded():
@@ -111,7 +104,7 @@ def begun(member, round, out):
 
 def test_a_checksum_sent_to_an_earlier_incarnation_does_not_block_the_next_one():
     """It compared under a name that nobody has, and took its own sums for those of a stranger."""
-    config = job(checksum_every=1)
+    config = job(compare_every=1)
     member, out = Member(config, 0, 1), []
     hear(member, (1, 1), Checksums("of an earlier life", 1, 1, GOOD), out)
     hear(member, (0, 0), Enlist(life(0)), out)
@@ -124,7 +117,7 @@ def test_a_checksum_sent_to_an_earlier_incarnation_does_not_block_the_next_one()
 
 def test_the_checksum_is_computed_again_after_a_state_is_installed():
     """After a rollback to the state that was compared last: what peers have said already stays."""
-    member, out = Member(job(checksum_every=1), 0, 1), []
+    member, out = Member(job(compare_every=1), 0, 1), []
     hear(member, (0, 0), Enlist(life(0)), out)
     lineage = begun(member, 2, out)
     member.checksummed(lineage, GOOD, NAMES, out)
@@ -137,7 +130,7 @@ def test_the_checksum_is_computed_again_after_a_state_is_installed():
     begun(member, 3, out)
     assert Checksum(lineage) in out and member._comparison.verdict is Verdict.OPEN
     member.checksummed(lineage, BAD, NAMES, out)
-    assert member._comparison.verdict is Verdict.UNDECIDED
+    assert member._comparison.verdict is Verdict.SPLIT
 
 
 def test_skipped_updates_in_a_row_are_counted_in_the_head():

@@ -1,7 +1,8 @@
 """The training script of the job that release 033fc3d stored: two replicas of two ranks, one of which dies
 once.
 
-It uses what the documentation of the first release tells users to, and nothing else, so any release runs it.
+That release had a loop of its own for a source of bytes, with ``loss.backward()`` on a sum, and took the
+batch from ``samples_per_step=``. This is its script after the upgrade steps of the changelog.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ DIES_AT, BACK_BY = 6, 16  # steps between these are slow, so that the replica th
 
 class Numbers:
     """Sample ``index`` of ``stream`` is eight bytes that name both."""
+
+    batch_size = SAMPLES // 2
 
     def tokens(self, stream, index):
         return bytes((17 * stream + 31 * index + 7 * place) % 251 for place in range(WIDTH))
@@ -59,8 +62,8 @@ def main(steps, slow_s, folder):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)
     trainer = Trainer(
-        model, optimizer, Numbers(), samples_per_step=SAMPLES, scheduler=scheduler, audit=True,
-        config={"checkpoint_every": 5, "checkpoints_kept": 1},
+        model, optimizer, Numbers(), scheduler=scheduler, save_every=5, audit=True,
+        config={"checkpoints_kept": 1},
     )  # fmt: skip
     first = os.environ["FTHSDP_REPLICA"], os.environ["RANK"], os.environ["FTHSDP_LIFE"]
     begun = False
@@ -69,7 +72,8 @@ def main(steps, slow_s, folder):
             begun = save(model, folder / f"begin-{step.number}-{first[0]}.json")
         if first == ("1", "0", "0") and step.number == DIES_AT and not step.warm_up:
             die(folder)
-        loss_of(model, step.samples).backward()
+        for samples in step:
+            step.backward(loss_of(model, samples) / len(samples))
         if DIES_AT <= step.number < BACK_BY and not step.warm_up:
             time.sleep(slow_s)
     save(model, folder / f"end-{trainer.step}-{first[0]}.json")

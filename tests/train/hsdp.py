@@ -97,8 +97,7 @@ def ours(job: Job, replica: int, position: int, port: int) -> None:
     trainer = Trainer(
         model,
         _optimizer(model),
-        Documents(),
-        samples_per_step=job.samples * job.ranks,
+        Documents(batch_size=job.samples),
         config={"timeouts": patient, "divisor": "contributors"},
     )
     trained = []
@@ -106,7 +105,9 @@ def ours(job: Job, replica: int, position: int, port: int) -> None:
         if not step.warm_up:
             trained.append((step.number, [document.decode() for document in step.samples]))
         for documents in step.batches(of=job.samples):
-            (loss_of(model, documents) * len(documents)).backward()
+            loss_sum = loss_of(model, documents) * len(documents)
+            loss_sum.backward()
+            step.record(loss_sum)
     Path(f"{job.folder}/samples.{replica}.{position}").write_text(json.dumps(trained))
     _save(model, job, f"ours.{replica}.{position}")
 

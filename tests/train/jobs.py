@@ -238,10 +238,10 @@ def resharded(folder):
     launch(sharded, folder / "next", replicas=1, ranks=1, begin_with=folder / "checkpoints")
 
 
-def small(line, until=12, **config):
+def small(line, until=12, save_every=0, **config):
     """``line`` ends the body. Each replica prints what it ends with."""
     model = network()
-    job = Trainer(model, two_optimizers(model), data=loader(), config=config)
+    job = Trainer(model, two_optimizers(model), data=loader(), save_every=save_every, config=config)
     for step in job.steps(until):
         for x, y in step:
             step.backward(loss_of(model, x, y))
@@ -292,7 +292,7 @@ def resumed(folder):
                 os.kill(launcher, signal.SIGKILL)
             time.sleep(600)
 
-    script = partial(small, kill, checkpoint_every=2)
+    script = partial(small, kill, save_every=2)
     if not (child := os.fork()):
         launcher = os.getpid()
         launch(script, folder)

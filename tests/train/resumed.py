@@ -94,7 +94,7 @@ def history():
     Path("run").rename("moved")
     launch("moved", "moved", replicas=3, until=8, **lower)
     shutil.copytree("moved", "spike")
-    both = {"config": {"min_replicas": 2}, "samples_per_step": 4, **lower}  # other strides than the data's
+    both = {"config": {"min_replicas": 2}, "accumulation": 2, **lower}  # other strides than the data's
     launch("wider", "spike", replicas=2, until=9, **both)
     launch("unmounted", "spike", replicas=2, until=12, unmounted=True, **both)
     for order in (["skip", "10", "11"], ["go-back", "9"]):

@@ -111,7 +111,7 @@ def test_the_socket_ring_is_refused_on_a_gpu(device, monkeypatch):
     monkeypatch.setattr("ftruntime.train.state.trainee.place_of", lambda given: device)
     model = torch.nn.Linear(2, 3)
     with pytest.raises(ConfigError, match="FTHSDP_SUMS is ring, which sums on the CPU: on a GPU choose ftar"):
-        Trainer(model, torch.optim.SGD(model.parameters()), Samples(), samples_per_step=4)
+        Trainer(model, torch.optim.SGD(model.parameters()), Samples())
 
 
 def test_threads_never_enter_the_same_stream(device, monkeypatch):

@@ -53,7 +53,7 @@ def test_on_a_device_recomputing_needs_deterministic_kernels(device, monkeypatch
     monkeypatch.setattr("ftruntime.train.state.trainee.place_of", lambda given: device)
     model, config = torch.nn.Linear(2, 3), {"recompute_every": 9}
     with pytest.raises(ConfigError, match=r"recompute_every is 9, .*use_deterministic_algorithms"):
-        Trainer(model, torch.optim.SGD(model.parameters()), Samples(), samples_per_step=4, config=config)
+        Trainer(model, torch.optim.SGD(model.parameters()), Samples(), config=config)
 
 
 @pytest.mark.parametrize("on_host", [True, False])

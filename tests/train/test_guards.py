@@ -157,15 +157,6 @@ def test_gradients_that_are_views_of_one_tensor_accumulate_and_are_still_watched
         train_on_vector(lambda model: model[2].bias.grad.mul_(2))
 
 
-def test_a_source_may_take_a_mean_within_each_sample():
-    model = network()
-    job = Trainer(model, two_optimizers(model), Samples(), samples_per_step=4)
-    for step in job.steps(until=1):
-        for _ in step.samples:
-            model(torch.randn(3, 4)).mean().backward()
-    assert job.step == 1
-
-
 def test_samples_do_not_count_as_trained_without_a_backward_pass():
     model = network()
     with pytest.raises(ConfigError, match="trained 1 of its 2 microbatches"):
@@ -173,21 +164,11 @@ def test_samples_do_not_count_as_trained_without_a_backward_pass():
             step.backward(loss_of(model, *next(iter(step))))
 
 
-@pytest.mark.parametrize(
-    ("middle", "loss", "reason"),
-    [
-        (nn.Identity(), torch.mean, "the loss is a mean"),
-        (nn.Identity(), lambda out: nn.functional.cross_entropy(out, torch.zeros(4).long()), "is a mean"),
-        (nn.BatchNorm1d(8), torch.sum, "changed buffer 1.running_mean"),
-    ],
-)
-def test_features_that_need_weights_are_named_for_a_byte_source(middle, loss, reason, capfd):
-    model, backward = network(middle), torch.autograd.backward
-    with pytest.raises(ConfigError, match=reason) if "buffer" in reason else nullcontext():
-        for _ in Trainer(model, two_optimizers(model), Samples(), samples_per_step=4).steps(until=1):
-            loss(model(torch.randn(4, 4))).backward()
-        assert reason in capfd.readouterr().err
-    assert torch.autograd.backward is backward
+def test_a_loop_over_a_source_that_runs_backward_itself_is_refused():
+    model = network()
+    with pytest.raises(ConfigError, match=r"write step\.backward\(loss\)"):
+        for step in Trainer(model, two_optimizers(model), Samples()).steps(until=1):
+            model(torch.randn(len(step.samples), 4)).sum().backward()
 
 
 @pytest.mark.parametrize(
@@ -201,7 +182,7 @@ def test_features_that_need_weights_are_named_for_a_byte_source(middle, loss, re
         (two_optimizers, {"state": {"best": 1.0}}, "state 'best' is a float"),
         (two_optimizers, {"buffers": {"*": "max"}}, "one of mean, sum"),
         (two_optimizers, {"config": {"min_replica": 1}}, "did you mean 'min_replicas'"),
-        (two_optimizers, {"accumulation": 2, "samples_per_step": 4}, "not 2 microbatches of 4"),
+        (two_optimizers, {"config": {"checksum_every": 1}}, "no setting 'checksum_every'"),
         (two_optimizers, {"until": None}, "the job has no end"),
     ],
 )

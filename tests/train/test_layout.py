@@ -91,7 +91,6 @@ WRONG = {
     "only part of a dimension": lambda: checked(fully_shard(linear(), mesh=replica_mesh(a=2, b=2)["b"])),
     "DTensor along dimension 'ep'": lambda: checked(linear(), replica_mesh(dp=2, ep=2)),
     "'pp' have a parameter weight": lambda: checked(one_module([linear(), linear()]), replica_mesh(pp=4)),
-    "2 ranks of a replica along dp": lambda: checked(linear(), replica_mesh(dp=2, cp=2)).check_batch(3),
 }
 
 

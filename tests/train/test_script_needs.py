@@ -403,9 +403,9 @@ def test_the_size_of_the_job_is_known_before_the_trainer(monkeypatch):
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
-        ({"batch": "elastic", "config": {"batch": "constant"}}, "contradicts batch='elastic'"),
-        ({"save_every": 5, "config": {"checkpoint_every": 7}}, "contradicts save_every=5"),
-        ({"accumulation": 2, "config": {"samples_per_step": 4}}, "contradicts accumulation=2"),
+        ({"config": {"batch": "constant"}}, "use the argument batch="),
+        ({"config": {"checkpoint_every": 7}}, "use the argument save_every="),
+        ({"config": {"samples_per_step": 4}}, "use the argument accumulation="),
         ({"config": {"replicas": 4}}, "contradicts the launcher's 1 replicas"),
         ({"accumulation": {5: 2}}, "from step 0 on"),
         ({"metrics": "accuracy"}, "a list of distinct names"),

@@ -224,6 +224,7 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
         state={"counts": model.counts},
         batch=settings.pop("batch", "elastic"),
         save_every=settings.pop("checkpoint_every", 0),
+        save_last=settings.pop("save_last", None),
         before_update=model.before_update,
         after_update=model.after_update,
         config=settings,

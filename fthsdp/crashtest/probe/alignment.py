@@ -25,12 +25,12 @@ def align_loaders() -> None:
 
 def align_trainer() -> None:
     """Patch the Trainer to reseed the random generators after each microbatch that it yields."""
-    from ftruntime.train.loop.step import WeightedStep
+    from ftruntime.train.loop.step import Step
 
     def iterate(batches: Callable[..., Iterator[Any]], step: Any) -> Iterator[Any]:
         return map(_seeded, batches(step))
 
-    wrap(WeightedStep, "__iter__", iterate)
+    wrap(Step, "__iter__", iterate)
 
 
 def _create_unshuffled(create: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:

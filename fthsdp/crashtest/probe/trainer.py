@@ -107,7 +107,7 @@ class TrainerProbe:
             wrap(job.trainee, name, lambda apply, *args: self._apply(job, apply, *args))
         config = job.config
         # With the other settings, the divisor is rightly not the weight.
-        is_mean = config.divisor == "contributors" and job.trainee.more_bucket_bytes and not given.losses
+        is_mean = config.divisor == "contributors" and not given.losses
         if is_mean and not job.me.missing:
             wrap(job.trainee, "_set_gradients", partial(self._set_gradients, job.trainee))
         self.recorder.whole_ranks = config.ranks_per_replica
@@ -115,7 +115,6 @@ class TrainerProbe:
             replicas=config.replicas,
             ranks=config.ranks_per_replica,
             launched=launched(),
-            seeds_by_lineage=hasattr(given.source, "tokens"),
             constant_batch=config.batch == "constant",
             stream_ends=config.stream_ends,
             hooks=_hooks_of(job, given),
@@ -232,7 +231,7 @@ def _objects_of(given: Arguments) -> dict[str, Any]:
     """Return the schedulers and other objects that belong to a Trainer's state, by name."""
     schedulers = given.scheduler if isinstance(given.scheduler, list | tuple) else [given.scheduler]
     found = dict(given.state or {})
-    for one in (one for one in (*schedulers, *given.others, given.scaler) if one is not None):
+    for one in (one for one in (*schedulers, given.scaler) if one is not None):
         name = type(one).__name__
         found[f"{name} {len(found) + 1}" if name in found else name] = one
     return found

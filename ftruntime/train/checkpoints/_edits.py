@@ -23,7 +23,7 @@ from ftruntime.train.state.objects import StateObject
 from ftruntime.train.state.optimizer_state import OTHER_OPTIMIZER
 from ftruntime.train.state.optimizers import Options
 from ftruntime.train.state.plain_values import unpack
-from ftruntime.train.state.state_tensor import PER_RANK, Part
+from ftruntime.train.state.state_tensor import NOT_PERSISTENT, PER_RANK, Part
 from ftruntime.train.state.trainee import TorchTrainee
 from ftruntime.train.state.training_state import RENAME, PlainValues
 
@@ -32,6 +32,7 @@ from .state_dicts import keys_of
 
 FEED: Final = "FeedState"  # the name of the object that maps the ledger to samples
 OF_OPTIMIZER: Final = "optimizer."
+OF_BUFFERS: Final = f"{NOT_PERSISTENT}."
 # Only the loop knows ``until``. After a start that trains nothing, the next run reads this checkpoint again.
 IF_TRAINED: Final = "if it trains a step"
 
@@ -74,24 +75,28 @@ class Edits:
         self.new_paths: set[tuple[str, ...]] = set()
         self.warnings: list[str] = []
 
-    def optimizer_keys(self, reader: CheckpointReader, ranks: Iterable[int]) -> list[str]:
-        """Return the keys of the optimizers' tensors that ``ranks`` have stored, without the rank."""
+    def stored_keys(self, reader: CheckpointReader, ranks: Iterable[int]) -> list[str]:
+        """Return the keys of the optimizers' tensors and of the non-persistent buffers that ``ranks`` have
+        stored, without the rank."""
         keys = {
             _without_rank(key)
             for index in (() if self._has_tensors else reader.indexes(ranks))
             for key, entry in index.state_dict_metadata.items()
             if isinstance(entry, TensorStorageMetadata)
         }
-        return sorted(
-            key for key in keys if key.startswith((f"{OF_OPTIMIZER}state.", f"{OF_OPTIMIZER}outside."))
-        )
+        kinds = (f"{OF_OPTIMIZER}state.", f"{OF_OPTIMIZER}outside.", OF_BUFFERS)
+        return sorted(key for key in keys if key.startswith(kinds))
 
     def share_keys(self, keys: list[str]) -> None:
-        """Take in the ``optimizer_keys`` of all ranks, which must call it together."""
+        """Take in the ``stored_keys`` of all ranks, which must call it together."""
         if not self._has_tensors:
             of_ranks = distinct_each(keys, self._own_keys())
             stored, own = ({key for held in every for key in held.value} for every in of_ranks)
-            self._stored_keys, self._lost_keys = stored, stored - own
+            self._stored_keys = {key for key in stored if key.startswith(OF_OPTIMIZER)}
+            self._lost_keys = self._stored_keys - own
+            # The script computes these. Up to release 0.11, a job over a source could store none.
+            buffers = (part for part in self._trainee.content.parts if part.path[-2] == NOT_PERSISTENT)
+            self.new_paths |= {part.path for part in buffers if OF_BUFFERS + part.path[-1] not in stored}
 
     def fitted(self, reader: CheckpointReader, near: int, values: Bytes, names: list[str] | None) -> Bytes:
         """Return the plain ``values`` of rank ``near`` for this script. ``names`` are those of its objects,

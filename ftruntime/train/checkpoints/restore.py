@@ -79,7 +79,7 @@ def load_state(
     with _failing_together():
         reader = CheckpointReader(path)
         near, last = _share(reader, position, ranks)
-        keys = edits.optimizer_keys(reader, range(near, max(last, near + 1))) if edits else []
+        keys = edits.stored_keys(reader, range(near, max(last, near + 1))) if edits else []
     values: Bytes | None = None
     is_edited = False
     if edits is not None:
@@ -88,7 +88,7 @@ def load_state(
         if edits is not None:
             stored, objects = _read_values(reader, near)
             values = edits.fitted(reader, near, stored, objects)
-            is_edited = values is not stored
+            is_edited = values is not stored or bool(edits.new_paths)
         is_cut_anew = reader.ranks == ranks and (
             other_mesh or not _has_own_shards(reader, names, state, position, edits)
         )

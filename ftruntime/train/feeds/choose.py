@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from ftruntime.protocol.errors import ConfigError
 
@@ -16,7 +16,7 @@ from .feed import Feed
 from .indexed import IndexedFeed
 from .iterated import IteratedFeed
 from .repeated import Repeated
-from .shards import SHARDED, Sharded, is_hugging_face, shard_of
+from .shards import SHARDED, Sharded, shard_of
 from .source import SourceFeed
 from .workers import inner_loader
 
@@ -66,7 +66,7 @@ def unchecked_feed(data: Any, epochs: int | None = None, max_damaged: int = 0) -
     if (inner := inner_loader(data)) is not None:
         return _web_loader(data, inner)
     if not isinstance(data, DataLoader):
-        return IndexedFeed(_loader_for(data), 0, epochs, max_damaged)
+        raise ConfigError(f"data of type {type(data).__name__} cannot be trained on: give {_remedy(data)}")
     batch = getattr(data.batch_sampler, "batch_size", 1)
     if isinstance(data.dataset, IterableDataset):
         return _iterated(data, batch)
@@ -96,32 +96,19 @@ def _web_loader(data: Any, inner: DataLoader[Any]) -> Feed:
     return _iterated(outer, batch)
 
 
-def _loader_for(dataset: Any) -> DataLoader[Any]:
-    """Wrap a bare dataset in a DataLoader that reads it in order with the default collate function. The
-    loader has one worker process, or none if the samples are in memory."""
-    if remedy := _remedy(dataset):
-        raise ConfigError(f"data of type {type(dataset).__name__} cannot be trained on: give {remedy}")
-    if is_hugging_face(dataset) and dataset.format["type"] is None:
-        dataset = dataset.with_format("torch")  # default_collate would transpose Python lists
-    in_memory = isinstance(dataset, list | range | TensorDataset) or hasattr(dataset, "__array__")
-    return DataLoader(dataset, num_workers=0 if in_memory else 1)
-
-
 def _remedy(data: Any) -> str:
-    """Return what the user should pass in place of ``data``, or "" if it is a usable map-style dataset."""
+    """Return what the user should pass in place of ``data``."""
     if isinstance(data, str | bytes | os.PathLike):
-        return "a dataset over the file, such as TokenFile(path, block_size)"
+        return "a DataLoader over the file, such as DataLoader(TokenFile(path, block_size), batch_size=...)"
     if isinstance(data, Mapping):
-        return "one split, such as data['train']"
-    if isinstance(data, IterableDataset):
-        return "DataLoader(data, batch_size=...)"
+        return "one split, as in DataLoader(data['train'], batch_size=...)"
     if isinstance(data, tuple):
-        return "TensorDataset(inputs, targets), or a list of samples"
-    if hasattr(data, "__getitem__") and hasattr(data, "__len__"):
-        return ""
+        return "DataLoader(TensorDataset(inputs, targets), batch_size=...)"
+    if isinstance(data, IterableDataset) or (hasattr(data, "__getitem__") and hasattr(data, "__len__")):
+        return "DataLoader(data, batch_size=...)"
     inner = [name for name, value in getattr(data, "__dict__", {}).items() if isinstance(value, DataLoader)]
     if len(inner) == 1 and hasattr(data, "__iter__"):
         return f"the DataLoader in its .{inner[0]}, and do in the loop what the wrapper does to each batch"
     if callable(data):
         return f"RandomBatches(function, batch_size) or {SHARDED}"
-    return SHARDED if hasattr(data, "__iter__") else "a DataLoader, a Dataset or a list of samples"
+    return SHARDED if hasattr(data, "__iter__") else "a DataLoader"

@@ -111,13 +111,6 @@ class Feed(ABC):
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         """Return ``config`` with the settings that follow from the data, such as the microbatch size.
         ``ranks`` is the number of data-parallel ranks. All ranks of a replica must call it together."""
-        unit = config.microbatch if config.microbatch > ranks else config.samples_per_step
-        self.batch = self.batch or max(unit // ranks, 1)
-        if config.samples_per_step % (self.batch * ranks):
-            raise ConfigError(
-                f"samples_per_step is {config.samples_per_step}, with batches of {self.batch} on {ranks} "
-                f"data-parallel ranks: make it a multiple of {self.batch * ranks}"
-            )
         return replace(config, microbatch=math.lcm(config.microbatch, self.batch * ranks))
 
     def confirm_shares(self) -> None:  # noqa: B027

@@ -116,12 +116,6 @@ class StepBuckets:
             self.work.ready(bucket, event)
 
     @property
-    def has_totals(self) -> bool:
-        """Whether a bucket of loss totals follows the gradients (``totals.py``). It is sent after the step's
-        checks, and the round cannot commit without it."""
-        return len(self.work.grads) > self.job.count
-
-    @property
     def scales(self) -> dict[int, Number] | None:
         """``work.scales`` if ``param.grad`` is allowed to be a view of its bucket, and otherwise None.
 
@@ -129,9 +123,10 @@ class StepBuckets:
         scale, so the weight is applied later. ``work.scales`` holds that pending factor for each bucket: the
         weight of the bucket's first backward pass.
 
-        A script could modify a bucket through such a view, so no round may commit before that is checked.
+        A script could modify a bucket through such a view, so no round may commit before that is checked. The
+        bucket of loss totals (``totals.py``) ensures that: it is sent after the step's checks.
         """
-        return self.work.scales if self.has_totals else None
+        return self.work.scales
 
     def pending_scale(self, bucket: int, own: Number) -> Number:
         """Return the factor of ``bucket`` in ``scales``, which is ``own`` unless an earlier one applies."""

@@ -45,9 +45,9 @@ from ._gradient_checks import elements_of, sample_of
 from .body import Body
 from .forgotten import ForgottenState
 from .gradients import Gradients
-from .loss_graphs import has_float16, is_mean
+from .loss_graphs import has_float16
 from .pipeline_loss import pipeline_means_noticed
-from .step import Step, WeightedStep
+from .step import Step
 
 PLAIN_TYPES: Final = (nn.Parameter, DTensor)  # quantised parameters may have no norm
 ATTEMPTS_COMPARED: Final = 2  # the warm-up and one step
@@ -292,10 +292,8 @@ class Guards(StateGuards):
                 stack.enter_context(self._forgotten.watching(step.first_attempt))
             if self._attempts < ATTEMPTS_COMPARED:
                 stack.enter_context(self._norms_of_state_kept(step.number))
-            if not self._attempts and isinstance(step, WeightedStep):
+            if not self._attempts:
                 stack.enter_context(pipeline_means_noticed(step))
-            elif not self._attempts:
-                stack.enter_context(_means_noticed(step))
             step.after_last_loss = functools.partial(self._after_last_loss, stack.enter_context(ExitStack()))
             yield
         self._step = None
@@ -457,16 +455,3 @@ def _refuse_scaler(*unused: object, **more: object) -> None:
 def _has_stepped(scaler: GradScaler) -> bool:
     """Return whether ``scaler`` has stepped an optimizer, which cannot have been the Trainer's."""
     return scaler._scale is not None and bool(scaler.state_dict()["_growth_tracker"])
-
-
-@contextmanager
-def _means_noticed(step: Step) -> Iterator[None]:
-    """Warn if the block runs backward on mean losses; ``Trainer(source=...)`` needs sums."""
-    means: list[bool] = []
-    with before_backward(lambda root: means.append(is_mean(getattr(root, "grad_fn", None)))):
-        yield
-    if means and all(means) and len(means) < len(step.samples):  # a mean within one sample is right
-        step._warn(
-            "the loss is a mean, and is divided by the samples again: make it a sum over the "
-            "samples, or give the source as data= and write step.backward(loss)"
-        )

@@ -19,14 +19,14 @@ from ftruntime.observe import say
 from ftruntime.train._torch_patches import after_pipeline_loss
 
 from .loss_graphs import is_mean
-from .step import WeightedStep
+from .step import Step
 
 MAX_NODES: Final = 1000
 LINEAR: Final = ("ToCopyBackward0", "NegBackward0", "AddBackward0", "SubBackward0")
 
 
 @contextmanager
-def pipeline_means_noticed(step: WeightedStep) -> Iterator[None]:
+def pipeline_means_noticed(step: Step) -> Iterator[None]:
     """Examine the losses that pipeline schedules compute inside the block, which is the body of ``step``.
 
     The body may also construct the schedule. Warns at the last stage if the losses are means.

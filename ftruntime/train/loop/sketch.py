@@ -30,7 +30,7 @@ from ftruntime.train.torch_internals import has_compiled
 from ._collector import Collector
 from .loss_graphs import has_coarse_nodes
 from .loss_scale import Number
-from .step import Step, WeightedStep
+from .step import Step
 
 STRIDE: Final = 61  # a prime, since the gradients of a row or column often add up to zero
 LANES: Final = 16  # the sums of a stride are folded into so many, which give a distance to about a fifth
@@ -158,9 +158,8 @@ class Sketch:
             sums[part] += addend
         sums = folded(sums)
         others = sums[-1]  # four more values travel in the last row, which saves a collective
-        if isinstance(self._step, WeightedStep):
-            others[0] = self._step.tally.loss if layout.counts_loss else 0.0
-            others[1] = self._step.tally.weight if layout.counts_weight else 0.0
+        others[0] = self._step.tally.loss if layout.counts_loss else 0.0
+        others[1] = self._step.tally.weight if layout.counts_weight else 0.0
         others[2] = float(any(self._precisions) or not self._precisions)
         others[3] = float(not is_valid)
         if layout.ranks > 1:

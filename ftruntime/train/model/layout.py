@@ -111,15 +111,6 @@ class ReplicaLayout:
                 "them out, and end the job with steps(until=)"
             )
 
-    def check_batch(self, samples: int) -> None:
-        """Raise ConfigError unless ``samples`` divides evenly among the data-parallel ranks."""
-        if samples % self.batch_ranks:
-            along = " x ".join(dim.name for dim in self.dims if dim.name in BATCH)
-            raise ConfigError(
-                f"samples_per_step is {samples}: each of the {self.batch_ranks} ranks of a replica along "
-                f"{along} must get as many, so make it a multiple of {self.batch_ranks}"
-            )
-
 
 def dims_of(mesh: DeviceMesh) -> list[Dim]:
     """Return all dimensions of ``mesh`` as seen from this rank."""

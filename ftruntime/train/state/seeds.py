@@ -14,17 +14,12 @@ import torch
 def seed_all(device: torch.device, *key: int | str) -> None:
     """Seed the global generators of torch, NumPy and Python from ``key``."""
     seed = int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=7).digest(), "little")
-    seed_torch(device, seed)
-    np.random.seed(seed >> 24)  # not the bits that torch's Mersenne Twister takes
-    random.seed(seed)
-
-
-def seed_torch(device: torch.device, seed: int) -> None:
-    """Seed torch's generators. Unlike ``torch.manual_seed``, this formats no stack trace for absent
-    devices."""
+    # Unlike ``torch.manual_seed``, these format no stack trace for absent devices.
     torch.default_generator.manual_seed(seed)
     if device.type != "cpu":
         torch.get_device_module(device).manual_seed(seed)
+    np.random.seed(seed >> 24)  # not the bits that torch's Mersenne Twister takes
+    random.seed(seed)
 
 
 def saved_random_state(device: torch.device) -> Callable[[], None]:
