@@ -18,6 +18,8 @@ from ..vocabulary import (
     AnyFault,
     Crash,
     LinkFlap,
+    MessageDelay,
+    MessageReorder,
     NanGradient,
     ReplicaLostForEver,
     ScaleDown,
@@ -34,6 +36,7 @@ from ..vocabulary import (
 START_SECONDS = 5.0  # by then every first process has seen a head
 HEARD_SECONDS = 5.0  # after the store answers again, by then everybody has seen its newest head
 RETRIES_SECONDS = 300.0  # a replica whose starts all fail may be out of retries after this time
+RESET_SECONDS = 15.0  # a connection on which a message is later than this is reset
 NEEDS_STORE = StoreSlow | StoreAway | StoreRestart | StoreLostAnswer | StoreLeaderChange
 GONE = ReplicaLostForEver | ScaleDown
 LOSES_HEAD = StoreEmpty | StoreRestoredOld
@@ -58,7 +61,12 @@ def is_promised(faults: Iterable[AnyFault], shape: JobShape) -> bool:
 
 def _out_of_retries(fault: AnyFault, shape: JobShape) -> frozenset[int]:
     """Return the replicas whose own ranks ``fault`` cuts off from each other until the launcher gives up."""
-    if not isinstance(fault, LinkFlap) or fault.duration < RETRIES_SECONDS or shape.ranks_per_replica == 1:
+    if isinstance(fault, MessageDelay | MessageReorder):
+        if fault.groups is not None or fault.seconds <= RESET_SECONDS:
+            return frozenset()
+    elif not isinstance(fault, LinkFlap):
+        return frozenset()
+    if fault.duration < RETRIES_SECONDS or shape.ranks_per_replica == 1:
         return frozenset()
     replicas = fault.target().replicas(shape)
     return frozenset() if fault.link is not None and len(replicas) > 1 else replicas

@@ -14,6 +14,7 @@ from faultinject.vocabulary import (
     CorruptGradient,
     Crash,
     LinkFlap,
+    MessageReorder,
     NanGradient,
     Pause,
     ReplicaLostForEver,
@@ -105,6 +106,9 @@ def test_some_faults_strike_at_one_event_around_a_commit(cases):
 
 CRASH = Crash(at=50.0, rank=(0, 0))
 NOT_PROMISED = {
+    "late messages keep resetting connections within replicas": [
+        MessageReorder(at=1.0, replica=r, duration=2000.0, seconds=30.0) for r in (0, 1)
+    ],
     "too many run out of retries": [LinkFlap(at=1.0, replica=r, duration=2000.0) for r in (0, 1)],
     "too many are gone for ever": [ReplicaLostForEver(at=1.0, replica=r) for r in (0, 1)],
     "a zombie that nobody succeeds": [
@@ -120,6 +124,9 @@ NOT_PROMISED = {
     "lost twice at once": [StoreEmpty(at=60.0), StoreRestoredOld(at=61.0, versions=1)],
 }
 PROMISED = {
+    "all messages are a little late for long": [
+        MessageReorder(at=1.0, replica=r, duration=2000.0, seconds=10.0) for r in (0, 1)
+    ],
     "one runs out of retries": [LinkFlap(at=1.0, replica=0, duration=2000.0)],
     "a link between replicas is down for long": [LinkFlap(at=1.0, link=((0, 0), (1, 0)), duration=2000.0)],
     "all crash at once": [Crash(at=50.0, rank=(r, 0)) for r in range(3)],
