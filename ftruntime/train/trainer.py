@@ -30,7 +30,6 @@ from .loop.guards import Guards, StateGuards, refuse_ddp
 from .membership.failure_report import final_refusals
 from .model.bucket_groups import check_distinct_names, device_of, one_module
 from .model.layout import ReplicaLayout
-from .model.stand_in import trained
 from .process import RankProcess
 from .shrink import RecordingProcess, ShrunkProcess
 from .start_up import Script
@@ -149,7 +148,6 @@ class Trainer(Job):
         model = one_module(given.model)
         optimizers = Optimizers(given.optimizer)
         refuse_ddp(model)
-        model = trained(model, optimizers.single or optimizers)
         layout = ReplicaLayout(model, given.mesh, self.me.position, self.me.ranks)
         layout.check_short_batches(given.epochs is not None or given.max_damaged > 0)
         if layout.stages == 1:

@@ -13,7 +13,6 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from emulator.modules.model import MARK
 from fthsdp import ConfigError, Trainer
 from ftruntime.train.loop.forgotten import FOLLOWED, ForgottenState
 from ftruntime.train.state.buffers import Buffers
@@ -198,12 +197,6 @@ def test_the_search_looks_into_classes_slots_and_named_tuples():
     roots = {"bank": Branch(torch.ones(2)), "pair": namedtuple("Pair", "mean count")(torch.ones(2), 1)}
     found = reachable_tensors(nn.Identity(), roots)
     assert {"Bank.shared", "bank.own", "pair[0]"} <= found.keys()
-
-
-def test_the_search_skips_what_the_emulator_keeps_in_a_mocked_model():
-    model = nn.Identity()
-    setattr(model, MARK, [torch.ones(2)])
-    assert not reachable_tensors(model, {})
 
 
 def test_the_search_leaves_a_scripts_locals_as_they_are():

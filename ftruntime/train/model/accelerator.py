@@ -32,7 +32,6 @@ from ._broken_driver import require_working_driver
 from ._cuda_queue import CudaQueue
 from ._device_checksums import checksums_of
 from .pinned_memory import pinned
-from .stand_in import emulated
 
 NORM_ELEMENTS: Final = 1 << 24  # summed in float32, as torch's own clipping does
 VECTOR_BYTES: Final = 64  # no kernel loads more at once
@@ -41,12 +40,9 @@ VECTOR_BYTES: Final = 64  # no kernel loads more at once
 def local_device() -> torch.device:
     """Return this process's device and make it the current one.
 
-    That is accelerator number LOCAL_RANK, or the CPU if there is no accelerator or the model is emulated. If
-    there are more ranks than accelerators, ranks share them. Raises RuntimeError if the host has GPUs that
-    CUDA cannot initialise.
+    That is accelerator number LOCAL_RANK, or the CPU if there is no accelerator. If there are more ranks than
+    accelerators, ranks share them. Raises RuntimeError if the host has GPUs that CUDA cannot initialise.
     """
-    if emulated():
-        return torch.device("cpu")
     found = torch.accelerator.current_accelerator(check_available=True)
     if found is None:
         require_working_driver()
@@ -86,8 +82,7 @@ def host_mesh(mesh: DeviceMesh) -> DeviceMesh:
 def place_of(device: torch.device) -> ComputeMemory:
     """Return the memory manager for a rank whose parameters are on ``device``."""
     if device.type == "cpu":
-        if not emulated():
-            require_working_driver()  # many scripts and frameworks fall back to the CPU by themselves
+        require_working_driver()  # many scripts and frameworks fall back to the CPU by themselves
         return OnHost()
     if device.index:
         choose_device(functools.partial(torch.accelerator.set_device_index, device))

@@ -20,7 +20,6 @@ from ftruntime.train.feeds.source import SourceFeed
 from ftruntime.train.membership.process_group import requested_sizes
 from ftruntime.train.model.boxes import Axis, Sharding, axis_of
 from ftruntime.train.model.layout import Dim, dims_of
-from ftruntime.train.model.stand_in import emulated
 from ftruntime.train.start_up import Script
 from ftruntime.train.state.optimizers import by_parameter
 from ftruntime.train.state.trainee import TorchTrainee
@@ -46,8 +45,6 @@ HEADS: Final = re.compile(r"(\w+_)?n?heads|n_?(kv_)?head")
 
 def obstacles(script: Script, trainee: TorchTrainee, config: JobConfig) -> Iterator[str]:
     """Yield the reasons why this script cannot run on any smaller mesh."""
-    if emulated():
-        yield "FTHSDP_EMULATE is set, so the model has no shards"
     for dim in script.layout.dims:
         if dim.name in ("pp", "cp", "ep"):
             yield f"the mesh has a dimension {dim.name!r}: only data and tensor parallelism can shrink"

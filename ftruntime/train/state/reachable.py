@@ -25,8 +25,8 @@ MOST_ITEMS: Final = 2_000  # of one container
 # The objects of these packages hold no tensors of the script, except for modules.
 RUNTIME: Final = ("ftruntime", "_fthsdp", "torch")
 PLAIN: Final = (str, bytes, int, float, type(None), Dataset, Optimizer)
-# Attributes of a module that are not the script's: torch's own, and the gradients of a mocked model.
-INTERNAL_ATTRIBUTES: Final = frozenset((*vars(nn.Module()), "_fthsdp_mocked"))
+# Attributes of a module that are not the script's, but torch's own.
+INTERNAL_ATTRIBUTES: Final = frozenset(vars(nn.Module()))
 
 
 def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str, Tensor]:
