@@ -147,10 +147,6 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_HEARTBEAT": ("", "Where a rank shows its launcher that it advances."),
         "FTHSDP_EARLIER_WORK": ("", "What a restarted script without a Trainer has to continue."),
         "FTHSDP_SAVE_RECORDS": ("", "Where that script's ranks record their saves, for `--resume`."),
-        "FTHSDP_BARE_LINE": (
-            "",
-            "The command has no options, and starts again if the script makes a Trainer.",
-        ),
         "FTHSDP_STDOUT": ("", "The file for a rank's standard output, with torchrun's log options."),
         "FTHSDP_FAILED_AT": ("", "The Unix time at which the replica last failed."),
         "FTHSDP_HOOK": ("", "The module that a dry run or a crash test runs in each process of its job."),

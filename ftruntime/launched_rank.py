@@ -19,14 +19,13 @@ from typing import Final
 
 from ._file_watch import record_saves
 from .after_import import when_imported
-from .copies import refuse_copies, watch_until_joined
+from .copies import refuse_copies
 from .resume_check import ResumeCheck
 from .script_saves._recorder import VARIABLE as SAVE_RECORDS
 from .script_saves._recorder import read_resumed
 from .step_count import EARLIER, Earlier, step_counter
 
 STDOUT: Final = "FTHSDP_STDOUT"
-BARE_LINE: Final = "FTHSDP_BARE_LINE"
 GLOO_THREAD: Final = "(pt_gloo_runloop)"
 GLOO_LOOKS: Final = 500
 GLOO_LOOK_S: Final = 0.004
@@ -45,8 +44,6 @@ def prepare_rank(is_fork: bool = False) -> None:
     atexit.register(let_gloo_finish)  # the first to be registered runs last
     step_counter.open()
     atexit.register(lambda: step_counter.note_error(getattr(sys, "last_value", None)))
-    if os.environ.pop(BARE_LINE, ""):
-        watch_until_joined(_AwaitRelaunch())
     records = os.environ.pop(SAVE_RECORDS, "")
     if earlier := os.environ.pop(EARLIER, ""):
         given = read_resumed(Path(records)) if records else None
@@ -60,14 +57,6 @@ def script_ended(error: BaseException | None) -> None:
     step_counter.note_error(error)
     for hook in script_end_hooks:
         hook(error)
-
-
-class _AwaitRelaunch:
-    """Keeps an unexpected Trainer from beginning a job of the wrong size, until the launcher kills it."""
-
-    def remove(self) -> None:
-        step_counter.note(has_trainer=True)
-        threading.Event().wait()
 
 
 def _watch_start(is_fork: bool) -> None:

@@ -55,6 +55,7 @@ class Forked:
 def run_job(main: Callable[[], None], ranks: int, folder: Path, **options: Any) -> int:
     """Returns the number of restarts. Exits with the end of the job's output if it fails."""
     folder.mkdir(parents=True, exist_ok=True)
+    options = {"replicas": REPLICAS, **options}
     given = Options((__file__,), ranks=ranks, folder=folder, history=True, rest=0.0, tries=1, **options)
     output = folder / "output"
     with output.open("w") as file, contextlib.redirect_stderr(file):

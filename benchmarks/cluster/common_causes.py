@@ -111,7 +111,7 @@ class Trial(Processes):
         options = (
             f"--ranks 2 --ranks-per-node 2 --interface 127.0.0.1 --port {port} --store-port {free_port()}"
         )
-        launcher = self.fthsdp("launch", *options.split(), "--tries", TRIES, stderr=log)
+        launcher = self.fthsdp("launch", "--replicas=2", *options.split(), "--tries", TRIES, stderr=log)
         node = (*FTHSDP, "node", f"127.0.0.1:{port}", "--host")
         return [launcher, *(self.start(*node, host, "--", SCRIPT, cause, stderr=log) for host in hosts)]
 

@@ -44,8 +44,9 @@ def run(folder: Path, steps: int, restarts: int) -> list[dict[str, float]]:
     port, samples = free_port(), []
     job = Launched(folder, f"127.0.0.1:{port}", FTHSDP_LOG_MB="0.05", FTHSDP_LOG=str(folder / "log"))
     script = [*SCRIPT, "--step-seconds", 0, "--checkpoint-every", 100, "--no-audit"]
+    options = ["--replicas", 2, "--folder", folder, "--store-port", port, "--rest", 0, "--tries", 0]
     with contextlib.closing(job), contextlib.suppress(KeyboardInterrupt):
-        job.fthsdp("launch", "--folder", folder, "--store-port", port, "--rest", 0, "--tries", 0, *script)
+        job.fthsdp("launch", *options, *script)
         job.all_train()
         rank = job.rank(0, 0)
         store = next(child for child in job.descendants() if "ftruntime.stores.serve" in child.cmdline())

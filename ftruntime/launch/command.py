@@ -20,7 +20,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
-from .job import LaunchedJob, Options, UnexpectedTrainer
+from .job import LaunchedJob, Options
 from .nodes.node import Node
 from .ranks.local_ranks import StartRank, check_script
 from .ranks.parent_death import bound
@@ -30,13 +30,8 @@ from .rules.supervisor import TRIES
 from .torchrun_options import NOTICE, Translation, translate
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
-WORDS = f"{__name__}.words"
 STEPS_LOST = 3  # exit status
 NODE = "import sys; from ftruntime.launch.command import own_node; sys.exit(own_node(*sys.argv[1:]))"
-_DEFAULT_SIZE = (
-    "this line starts 2 replicas by default, which doubles the global batch: give --replicas 1 before the "
-    "script to train as under torchrun, or --replicas=2 to confirm"
-)
 job_option = click.option("--job", default=Options.job, help="Name of the job.")
 
 
@@ -58,7 +53,6 @@ class LaunchCommand(click.Command):
         options = [one for one in self.get_params(ctx) if isinstance(one, click.Option)]
         flags = [name for one in options if one.is_flag for name in one.opts]
         names = [name for one in options for name in one.opts]
-        ctx.meta[WORDS] = list(args)
         ctx.meta[__name__] = found = translate(args, names, flags, ctx.with_resource(contextlib.ExitStack()))
         is_untranslated = found.arguments is args  # which a line with --resume before its script never is
         rest = super().parse_args(ctx, found.arguments)
@@ -67,18 +61,6 @@ class LaunchCommand(click.Command):
         return rest
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the line, and run it again if it was wrongly taken for torchrun's."""
-        had_notice = NOTICE in os.environ
-        try:
-            return self._invoke(ctx)
-        except UnexpectedTrainer:
-            size = f"--replicas={Options.replicas}"
-            say(f"the script makes a Trainer, so it starts again; {_DEFAULT_SIZE}")
-        if not had_notice:
-            os.environ.pop(NOTICE, None)
-        return self.main([size, *ctx.meta[WORDS]], ctx.command_path, standalone_mode=False)
-
-    def _invoke(self, ctx: click.Context) -> Any:
         """Run the launcher. If the same command runs on several hosts, each of them runs a node."""
         found: Translation = ctx.meta[__name__]
         for note in found.notes:
@@ -86,6 +68,7 @@ class LaunchCommand(click.Command):
         if found.notice_s:
             os.environ[NOTICE] = found.notice_s
         given, line = ctx.params, found.line
+        given["keeps_replicas"] = ctx.get_parameter_source("replicas") is ParameterSource.DEFAULT
         if line is not None:
             # The folder of a script without a Trainer holds nothing that it needs, except with --resume.
             is_default = ctx.get_parameter_source("folder") is ParameterSource.DEFAULT
@@ -117,7 +100,8 @@ class LaunchCommand(click.Command):
     default=str(Options.replicas),
     callback=_replica_range,
     metavar="N|MIN:MAX",
-    help="Replicas of the job. With MIN:MAX, as many as there are hosts for, with the batch of MAX.",
+    help="Replicas of the job, which multiply its batch. Without it, a stored job keeps its number. "
+    "With MIN:MAX, as many as there are hosts for, with the batch of MAX.",
 )
 @click.option("--ranks", type=click.IntRange(1), default=Options.ranks, help="Ranks per replica.")
 @click.option(
@@ -182,8 +166,8 @@ class LaunchCommand(click.Command):
 def launch(**options: Any) -> int:
     """Run a training job and restart the replicas that fail. SIGTERM or Ctrl-C saves its state.
 
-    torchrun's options and PET_ variables work too. With them there is one replica by default,
-    whose script needs no change (docs/guides/unchanged-script.md).
+    torchrun's options and PET_ variables work too. The script of one replica
+    needs no change (docs/guides/unchanged-script.md).
 
     Exit status: 0 trained to the end; 1 failed, or interrupted with its last step saved; 2 bad input;
     3 ended or interrupted, but its last step could not be saved.
@@ -205,9 +189,6 @@ def run_job(options: Options, start_rank: StartRank | None = None) -> int:
         signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(1))
     try:
         job = LaunchedJob(options, start_rank)
-        if (line := click.get_current_context(silent=True)) and isinstance(line.command, LaunchCommand):
-            if line.get_parameter_source("replicas") is ParameterSource.DEFAULT:
-                say(_DEFAULT_SIZE)  # only now, so that bad input still gets one line
         return 0 if job.run() else STEPS_LOST if job.loses_steps else 1
     except (ConfigError, OSError) as error:
         echo(f"the job does not start: {error}")

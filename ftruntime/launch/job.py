@@ -22,16 +22,24 @@ from typing import Final
 
 from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.checkpoints._earlier_runs import keep_finished
-from ftruntime.checkpoints.catalogue import folder_of
+from ftruntime.checkpoints.catalogue import BadCheckpoint, folder_of
+from ftruntime.checkpoints.choice import choose
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
-from ftruntime.checkpoints.inventory import _restore_note, checkpoints_of, choose_checkpoints, job_id_of
+from ftruntime.checkpoints.inventory import (
+    _restore_note,
+    checkpoints_of,
+    choose_checkpoints,
+    job_id_of,
+    launch_facts,
+)
 from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.phase_ends import STOPPED
+from ftruntime.checkpoints.runs import run_of
 from ftruntime.checkpoints.unlisted import with_unlisted
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.driver.journal import LAUNCHER, Journal
-from ftruntime.failure_record import _JOB_FINISHED
+from ftruntime.failure_record import _JOB_FINISHED, JOB_REFUSED
 from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, say, say_error
@@ -90,7 +98,7 @@ class Options:
     """The options of ``fthsdp launch``. Its help text in ``command.py`` explains each one."""
 
     command: tuple[str, ...] = ()
-    replicas: int = 2
+    replicas: int = 1
     ranks: int = 1
     folder: Path = Path("run")
     begin_with: Path | None = None
@@ -110,10 +118,7 @@ class Options:
     torchrun: Torchrun | None = None
     any_folder: bool = False  # if ``folder`` is taken, a numbered one beside it will do
     resume: str = ""
-
-
-class UnexpectedTrainer(Exception):
-    """A line without options was taken for torchrun's, but its script makes a Trainer."""
+    keeps_replicas: bool = False  # a stored job's number takes the place of ``replicas``
 
 
 class LaunchedJob:
@@ -147,6 +152,11 @@ class LaunchedJob:
             if options.resume:
                 begin_launch(options.resume, options.command, folder, has_run=(folder / "lives").exists())
             begin_with = self._open_folder(external)
+            if options.keeps_replicas and (stored := _stored_replicas(options, self._checkpoints)) > 1:
+                inform(f"the job keeps its {stored} replicas; --replicas changes that")
+                self._options = options = replace(options, replicas=stored, torchrun=None)
+                line = self._master = self._logs = None
+                _check(options)
             on_error.pop_all()
         key = checked_token(self._token)
         self._reserved_port: socket.socket | None = None
@@ -317,8 +327,6 @@ class LaunchedJob:
             if self._term is not None:
                 self._term.announce("open" if self._launcher.busy else "ended")
             self._errors.forward()
-            if self._has_unexpected_trainer() and not self._was_signalled:
-                raise UnexpectedTrainer
             if self._succeeded() and self._supervisor.script.is_plain:
                 self._machine.families.release()
             self._undo_if_refused()
@@ -350,16 +358,16 @@ class LaunchedJob:
             ):
                 if part is not None:
                     part.close()
-            if self._supervisor.progress.has_different_data and self._launcher.head is None:
-                # The job never began, and the mended script must not be held to one replica's old data.
+            is_refused = self._supervisor.progress.has_different_data or self._is_refused(JOB_REFUSED)
+            if is_refused and self._launcher.head is None:
+                # The job never began, and the mended script must not be held to its old settings or data.
                 (options.folder / "journals" / CONFIG).unlink(missing_ok=True)
             self._claim.close()
         return self._succeeded()
 
     def _undo_if_refused(self) -> None:
         """Leave a finished job as it was, if it has refused this launch's settings."""
-        ends = [self._supervisor[replica].life.end for replica in range(self._options.replicas)]
-        if any(end and end.record and end.record.kind == _JOB_FINISHED for end in ends):
+        if self._is_refused(_JOB_FINISHED):
             try:
                 request(partial(_restore_note, self._options.folder, self._checkpoints))
             except (OSError, ConfigError) as error:
@@ -531,7 +539,9 @@ class LaunchedJob:
             self._doubt_candidate(replica)
         if self._pool is not None and state in FINAL:
             self._pool.release(replica)
-        if self._states() <= set(FINAL) or (self._supervisor.is_ending and not launcher.busy):
+        is_over = self._states() <= set(FINAL) or (self._supervisor.is_ending and not launcher.busy)
+        # Without a last save: whatever the other replicas have trained follows the refused script.
+        if is_over or self._is_refused(JOB_REFUSED):
             self._stop()
         elif has_failed or state is ProcessState.DONE:
             if state in FINAL:  # a later phase of the script may need another number
@@ -570,8 +580,6 @@ class LaunchedJob:
 
     def _review(self) -> None:
         self._loop.after(REVIEW_S, self._review)
-        if self._has_unexpected_trainer():
-            self._stop()
         self._end_if_stuck()
         self._hand_over()
 
@@ -580,9 +588,9 @@ class LaunchedJob:
         totals = launcher.lost_time.totals(self._loop.now())
         self._continuity.update(launcher.head, launcher.history, totals, is_last)
 
-    def _has_unexpected_trainer(self) -> bool:
-        line = self._options.torchrun
-        return line is not None and line.is_bare and self._supervisor.script.has_trainer
+    def _is_refused(self, kind: str) -> bool:
+        ends = [self._supervisor[replica].life.end for replica in range(self._options.replicas)]
+        return any(end and end.record and end.record.kind == kind for end in ends)
 
     def _end_if_stuck(self) -> None:
         needed = min(self._config.min_replicas, self._options.replicas)  # an earlier launch may have had more
@@ -738,14 +746,30 @@ class LaunchedJob:
 def _reach_checkpoints(options: Options) -> Path:
     """Choose the checkpoint location, test it and return it. Raises ConfigError if a file system does not
     answer in time; object stores have their own timeouts."""
-    choose = partial(choose_checkpoints, options.folder, options.checkpoints, options.command, options.job)
+    reach = partial(choose_checkpoints, options.folder, options.checkpoints, options.command, options.job)
     place = location(options.checkpoints) if options.checkpoints else checkpoints_of(options.folder)
     if is_url(place):
-        return choose()
+        return reach()
     try:
-        return request(choose)
+        return request(reach)
     except TimeoutError as error:
         raise ConfigError(f"checkpoints cannot be kept in {place}: {error}; check its mount") from None
+
+
+def _stored_replicas(options: Options, checkpoints: Path) -> int:
+    """Return the number of replicas of the job that this launch continues, or 0 if there is none."""
+    if options.resume:
+        return 0
+    is_plain = options.torchrun is not None and options.torchrun.is_plain
+    if not is_plain and (noted := noted_config(options.folder / "journals")):
+        return noted.replicas
+    with contextlib.suppress(BadCheckpoint):  # its ranks report that
+        last = choose(*launch_facts(options.folder, checkpoints)).checkpoint
+        run = run_of(location(last)) if last else None
+        # The default folder may hold another script's job, which is nothing to a script without a Trainer.
+        if run and (not is_plain or (run.program and run.program.main == Path(options.command[0]).name)):
+            return run.config.replicas
+    return 0
 
 
 def _limits(options: Options) -> Limits:

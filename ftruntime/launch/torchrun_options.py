@@ -79,18 +79,24 @@ def translate(
     words: list[str], own: Collection[str], own_flags: Collection[str], held: contextlib.ExitStack
 ) -> Translation:
     """Translate a command line that may mix torchrun's options with the launcher's ``own``. In a torchrun
-    line, options end at the script, and there is one replica by default. ``held`` gets what must stay open
-    during the job. Raises click.UsageError."""
+    line, options end at the script, which may come first. ``held`` gets what must stay open during the job.
+    Raises click.UsageError."""
     found = _split(words, own, own_flags)
     variables = sorted(name for name in os.environ if name.startswith("PET_"))
-    is_of_one_replica = any(map(found.value, ("--max-restarts", "--resume")))
+    has_restarts = any(map(found.value, ("--max-restarts", "--resume")))
     has_size = any(map(found.value, SIZES)) and not _replicas_sharing_pods(found)
     if not found.torchruns and (has_size or not found.program):
         notes = [f"{name} is ignored, because the command gives the job's size" for name in variables]
-        arguments = ["--replicas=1", *found.own, "--", *found.program] if is_of_one_replica else words
+        arguments = [*found.own, "--", *found.program] if has_restarts else words
         return Translation(arguments, tuple(notes))
-    if not (found.torchruns or variables or is_of_one_replica or _is_bare(words)):
-        return Translation(words)
+    if not (found.torchruns or variables or has_restarts):
+        if not os.path.isfile(words[0]):
+            return Translation(words)
+        late = [word for word in words if word.partition("=")[0] in own]
+        if late and "--" not in words and imports_fthsdp(words):
+            raise click.UsageError(
+                f"{late[0]} follows the script: write the launcher's options first, and then -- {words[0]}"
+            )
     return _Line(found, held).translation()
 
 
@@ -101,11 +107,6 @@ def _replicas_sharing_pods(words: _Words) -> int:
     has_pods = os.environ.get("PET_NNODES", "") not in ("", "1", "1:1") and "nnodes" not in words.torchruns
     can_meet = any(name in words.torchruns or f"PET_{name.upper()}" in os.environ for name in MEETING)
     return int(most) if has_pods and can_meet and words.program and most.isdecimal() else 0
-
-
-def _is_bare(words: list[str]) -> bool:
-    """Whether the line begins with a script that seems to have no Trainer."""
-    return os.path.isfile(words[0]) and not imports_fthsdp(words)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -193,7 +194,7 @@ class _Line:
         args, nodes = self._args, self._nodes
         for refusal in self._refusals():
             raise click.UsageError(refusal)
-        options = ["--replicas=1", f"--ranks={self._ranks}"]
+        options = [f"--ranks={self._ranks}"]
         if args.local_addr:
             options.append(f"--interface={_address(args.local_addr) or args.local_addr}")
         if "max_restarts" in self._given:
@@ -346,7 +347,6 @@ class _Line:
             master_name=name,
             join_s=next((float(self._conf[key]) for key in JOIN_KEYS if key in self._conf), None),
             python=self._python(),
-            is_bare=self._is_plain and not (self._given or self._words.own),
         )
 
 

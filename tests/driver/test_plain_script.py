@@ -45,8 +45,8 @@ def parsed(line):
         ("--rdzv_backend c10d --rdzv_endpoint=localhost:0 --tee 3 --history -- a.py", (1, 1, 0, "a.py")),
         ("--nnodes 4 --nproc-per-node 8 --interface lo", (1, 32, 8, "")),
         ("--max_restarts 3 --ranks 4 a.py", (1, 4, 0, "a.py")),
-        ("a.py --ranks 4", (2, 4, 0, "a.py")),
-        ("--ranks 4 -- -m a --nnodes 3", (2, 4, 0, "-m a --nnodes 3")),
+        ("a.py --ranks 4", (1, 4, 0, "a.py")),
+        ("--ranks 4 -- -m a --nnodes 3", (1, 4, 0, "-m a --nnodes 3")),
     ],
 )
 def test_torchruns_options_give_the_layout_and_the_program(line, expected):
@@ -86,25 +86,15 @@ def test_an_option_that_cannot_be_followed_is_named(line, named):
     assert named in raised.value.format_message()
 
 
-def test_a_bare_line_is_torchruns_unless_its_script_imports_fthsdp(tmp_path):
+def test_a_line_that_begins_with_its_script_is_torchruns(tmp_path):
     script = tmp_path / "train.py"
     script.write_text("import os\nos.environ['A'] = '1'\nimport loop")
-    for source, expected in ("import torch", (1, 3)), ("from fthsdp import Trainer", (2, 1)):
+    for source in "import torch", "from fthsdp import Trainer":
         (tmp_path / "loop.py").write_text(source)
-        found = parsed(f"{script} --port 8000")
-        assert (found["replicas"], len(found["command"])) == expected
-
-
-def test_options_behind_a_script_are_the_launchers_only_if_it_imports_fthsdp(tmp_path, monkeypatch):
-    package = tmp_path / "site-packages/lab"
-    package.mkdir(parents=True)
-    (package / "__init__.py").write_text("from .loop import main")
-    (package / "loop.py").write_text("import torch, fthsdp")
-    (tmp_path / "train.py").write_text("import lab")
-    assert parsed(f"{tmp_path}/train.py --replicas 1 --ranks 4")["ranks"] == 1
-    monkeypatch.syspath_prepend(package.parent)
-    found = parsed(f"{tmp_path}/train.py --folder x")
-    assert (found["replicas"], found["folder"]) == (2, Path("x"))
+        found = parsed(f"{script} --steps 8000")
+        assert (found["replicas"], len(found["command"])) == (1, 3)
+    with pytest.raises(click.UsageError, match="--folder follows the script"):
+        parsed(f"{script} --folder x")
 
 
 def test_the_launchers_own_options_need_no_torch(monkeypatch):

@@ -56,7 +56,7 @@ def test_libraries_listen_where_asked_and_a_forked_child_keeps_none_of_their_soc
     with two_interfaces(), contextlib.closing(Etcd(tmp_path)) as etcd:
         store = f"etcd://{etcd.endpoints[0]}"
         with contextlib.closing(Launched(tmp_path, store, FTHSDP_SUMS=sums)) as job:
-            options = ["--interface=asked", f"--store={store}", f"--folder={tmp_path}"]
+            options = ["--replicas=2", "--interface=asked", f"--store={store}", f"--folder={tmp_path}"]
             launcher = job.start(
                 "unshare", "-m", "sh", "-c", setup, "sh", *FTHSDP, "launch", *options, *SCRIPT
             )

@@ -113,7 +113,7 @@ def start_rank(command, environment, stderr):
     print(register_in(folder / "store").head.finished)
     return subprocess.Popen(["true"], start_new_session=True)
 
-LaunchedJob(Options(("-m", "json"), folder=folder), start_rank).run()
+LaunchedJob(Options(("-m", "json"), 2, folder=folder), start_rank).run()
 """
 
 
@@ -132,7 +132,7 @@ def test_no_rank_of_a_stopped_job_starts_before_the_stop_is_taken_back(tmp_path)
 def test_an_operator_revives_saves_undoes_a_spike_stops_and_continues(tmp_path):
     port = free_port()
     job = Launched(tmp_path, f"127.0.0.1:{port}")
-    words = ["launch", "--folder", tmp_path, "--store-port", port, "--tries", 1, "--history"]
+    words = ["launch", "--replicas=2", "--folder", tmp_path, "--store-port", port, "--tries", 1, "--history"]
     words += ["--", "-m", "tests.checkpoints.training"]
 
     def order(*words):

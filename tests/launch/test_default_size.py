@@ -1,39 +1,50 @@
-"""One warning tells of the second replica that a line without ``--replicas`` starts."""
+"""A launch without ``--replicas`` starts one replica, and a stored job keeps its number."""
+
+import shutil
 
 import pytest
-from click.testing import CliRunner
 
-from fthsdp.commands.hosts import launch
-from ftruntime.launch import command
+from tests.processes import Processes
+
+SCRIPT = """
+import sys, torch
+fthsdp = __import__("fthsdp") if "hidden" in sys.argv else None
+{imports}
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+loader = torch.utils.data.DataLoader(torch.ones(256, 4), 8)
+job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), loader)
+for step in job.steps(until=int(open("until").read())):
+    for x in step:
+        step.backward(model(x).mean())
+if job.is_main:
+    open("size", "w").write(f"{{job.step}} {{job.me.replicas}}")
+"""
 
 
-@pytest.mark.parametrize(
-    ("options", "script", "replicas", "warnings"),
-    [
-        ("", "import fthsdp", 2, 1),
-        ("--ranks 8 --", "import fthsdp", 2, 1),
-        ("", "import package_with_a_trainer", 2, 1),
-        ("", "import torch", 1, 0),
-        ("--replicas 2 --", "import fthsdp", 2, 0),
-        ("--nproc-per-node 8", "import fthsdp", 1, 0),
-        ("--ranks 8 --max-restarts 3", "import fthsdp", 1, 0),
-    ],
-)
-def test_only_the_default_of_two_replicas_warns(options, script, replicas, warnings, tmp_path, monkeypatch):
-    launched, said = [], []
+def launch(job, until, *words):
+    """Return the step and the replicas with which the job has ended."""
+    (job.folder / "until").write_text(str(until))
+    assert job.exit_status(job.fthsdp("launch", *words)) == 0, job.output
+    return tuple(map(int, (job.folder / "size").read_text().split()))
 
-    class Job:
-        def __init__(self, options, start_rank):
-            launched.append(options.replicas)
 
-        def run(self):
-            if "trainer" in script and launched == [1]:
-                raise command.UnexpectedTrainer
-            return True
+@pytest.mark.slow
+@pytest.mark.forks
+def test_a_job_has_one_replica_unless_asked_and_then_keeps_its_number(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT.format(imports="import fthsdp"))
+    with Processes(tmp_path) as job:
+        assert launch(job, 1, "--checkpoints=volume", "--", "train.py") == (1, 1)
+        assert launch(job, 2, "--replicas=3", "--", "train.py") == (2, 3)
+        assert launch(job, 3, "train.py") == (3, 3)
+        shutil.rmtree(tmp_path / "run")
+        assert launch(job, 4, "--checkpoints=volume", "--", "train.py") == (4, 3)
 
-    monkeypatch.setattr(command, "LaunchedJob", Job)
-    monkeypatch.setattr(command, "say", said.append)
-    monkeypatch.setenv(command.NOTICE, "30")  # a torchrun line would leave it set
-    (tmp_path / "train.py").write_text(script)
-    CliRunner().invoke(launch, [*options.split(), str(tmp_path / "train.py")], catch_exceptions=False)
-    assert (launched[-1], sum("--replicas 1" in line for line in said)) == (replicas, warnings)
+
+@pytest.mark.slow
+@pytest.mark.forks
+def test_a_job_keeps_its_replicas_although_no_import_shows_its_trainer(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT.format(imports=""))
+    with Processes(tmp_path) as job:
+        assert launch(job, 1, "--replicas=2", "--", "train.py", "hidden") == (1, 2)
+        assert launch(job, 2, "train.py", "hidden") == (2, 2)

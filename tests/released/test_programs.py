@@ -120,12 +120,3 @@ def test_data_without_a_seed_trains_as_on_57def889_and_gets_a_warning(site):
     assert site.statuses() == [0] and "exactly-once data cannot be promised" in site.output, site.output
     one, other = results(site)
     assert one[2] == other[2] != 0
-
-
-@pytest.mark.forks
-def test_a_bare_line_has_two_replicas_as_on_2782de28_even_if_no_import_shows_its_trainer(site):
-    command(site, "train(os.environ['FTHSDP_REPLICA'])")
-    (site.folder / "main.py").write_text("import importlib\nimportlib.import_module('train')")
-    site.start(*FTHSDP, "launch", "main.py")
-    assert site.statuses() == [0], site.output
-    assert [weight for _, _, weight in results(site)] == [plain_loop(0)] * 2

@@ -111,7 +111,10 @@ for step in steps:
 def test_a_job_that_sets_nothing_saves_by_the_clock_and_when_its_last_replica_exits(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     subprocess.run(
-        [sys.executable, "-m", "fthsdp", "launch", "--", "train.py"], cwd=tmp_path, check=True, timeout=300
+        [sys.executable, "-m", "fthsdp", "launch", "--replicas=2", "--", "train.py"],
+        cwd=tmp_path,
+        check=True,
+        timeout=300,
     )
     found = RunStatus(str(tmp_path / "run"), "job").read()
     assert found["saved"]["step"] == found["step"] < 1000 and 0 < found["goodput"] < 1

@@ -16,7 +16,7 @@ from typing import Any, Final, TextIO
 
 import msgspec
 
-from ftruntime.launched_rank import BARE_LINE, STDOUT
+from ftruntime.launched_rank import STDOUT
 from ftruntime.observe.stderr import write
 from ftruntime.wire import Endpoint
 
@@ -57,7 +57,6 @@ class Torchrun(msgspec.Struct, frozen=True):
     master:       where the ranks meet, if the line fixes that; it calls that host ``master_name``
     join_s:       how long hosts wait for each other, if the line says so
     python:       the words before the script, if ranks cannot be forks of this interpreter
-    is_bare:      it has no options, so it is no torchrun line if the script makes a Trainer after all
     """
 
     is_plain: bool
@@ -71,7 +70,6 @@ class Torchrun(msgspec.Struct, frozen=True):
     master_name: str
     join_s: float | None
     python: tuple[str, ...] | None
-    is_bare: bool = False
 
     @property
     def signal_numbers(self) -> list[int]:
@@ -79,8 +77,6 @@ class Torchrun(msgspec.Struct, frozen=True):
 
     def variables(self) -> dict[str, str]:
         found = {"TORCHELASTIC_RUN_ID": self.run_id, "ROLE_NAME": self.role}
-        if self.is_bare:
-            found[BARE_LINE] = "1"
         return found | {HANDLED: self.signals} if self.is_plain else found
 
 
