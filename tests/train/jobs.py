@@ -45,7 +45,8 @@ def launch(script, folder, **options):
             sys.exit(1)
 
     folder.mkdir(exist_ok=True)
-    given = Options((__file__,), folder=folder, history=True, rest=0.0, **{"tries": 2, **options})
+    options = {"replicas": 2, "tries": 2, **options}
+    given = Options((__file__,), folder=folder, history=True, rest=0.0, **options)
     with (folder / "output").open("a", buffering=1) as file, contextlib.redirect_stderr(file):
         (folder / "status").write_text("0" if LaunchedJob(given, partial(Forked, main)).run() else "1")
 
