@@ -130,7 +130,8 @@ class BlastRadius(Invariant):
             self._interval(e, (head.t - self._commit) / self._stretch)
         self._commit = head.t
         self._before, self._disturbed = self._disturbed, 0
-        self._restless = self._excused = False
+        self._restless = False
+        self._excused = not self.world.enough()  # a commit may overtake the fault that stops the job
         self._tries, self._stretch = 0, 1.0
 
     def _tried(self, e: Entry, head: HeadView) -> None:

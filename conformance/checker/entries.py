@@ -28,6 +28,8 @@ class Config(msgspec.Struct, frozen=True):
     calm_bound_s: how much longer than twice the usual time an undisturbed step may take, and how long a
                   contributor may take to start computing or to vote no
                   (None for either: the run promises no such bound)
+    untimed_s: how much longer than usual a round may stay open until a replica has timed its steps
+    stream_ends: the number of samples in each stream, if the data has an end
     positions, counts: in a folded run, the positions that are run, and how many each stands for
     loaders: in a dry run, the positions that have a data loader; the others log the samples dealt to them
     origin_step, origin_ledger: the steps and samples that the initial state was already trained on, if any
@@ -61,6 +63,8 @@ class Config(msgspec.Struct, frozen=True):
     store_epoch: int = 0
     hang_bound_s: float | None = None
     calm_bound_s: float | None = None
+    untimed_s: float = 0.0
+    stream_ends: list[int] = []
     positions: list[int] | None = None
     counts: list[int] | None = None
     batch: str = "elastic"

@@ -5,14 +5,21 @@ runs while at least ``min_replicas`` replicas are up and untouched by a fault, a
 It restarts when that condition becomes true, at each commit, and at each fault and each heal, since the bound
 is for one disturbance. A replica's own crashes and restarts do not restart the clock: the others must make
 progress even if one replica keeps crashing.
+
+Under a launcher, timeouts allow for a long first step until a replica has timed its steps. One round that is
+planned before then may add its duration to the bound, up to ``untimed_s``.
 """
 
 from __future__ import annotations
+
+from collections import Counter
 
 from .entries import Entry, Member
 from .invariant import Invariant
 from .lives import Life
 from .world import HeadView, World
+
+TIMED_STEPS = 3  # a replica times two steps, and publishes the result during the third
 
 
 class Progress(Invariant):
@@ -25,6 +32,9 @@ class Progress(Invariant):
         self._ran = 0.0  # seconds that the clock ran altogether
         self._last = 0.0
         self._finished: set[Member] = set()
+        self._steps: Counter[Member] = Counter()  # to which each replica's newest life has contributed
+        self._untimed_since: float | None = None  # when the open round began, if no step was timed then
+        self._untimed_s = 0.0  # the longest such round since the last commit
 
     @property
     def due(self) -> bool:
@@ -37,6 +47,13 @@ class Progress(Invariant):
         self._tick(e, again=head.committed)
         if head.committed and self._running:
             self.checked += 1
+        if head.committed and head.done is not None:
+            self._steps.update(head.done.contributors)
+            self._untimed_s = 0.0
+        for member in [member for member in self._steps if member[1] < self.world.registered[member[0]]]:
+            del self._steps[member]
+        if head.opens is not None:
+            self._untimed_since = None if max(self._steps.values(), default=0) >= TIMED_STEPS else e[1]
 
     def on_fault(self, e: Entry) -> None:
         self._tick(e, again=True)
@@ -58,7 +75,10 @@ class Progress(Invariant):
 
     def _tick(self, e: Entry, again: bool) -> None:
         """Report a violation if a commit is overdue, then update the timer. ``again`` restarts the timer."""
-        t, bound = e[1], self.world.config.progress_bound_s
+        t, config = e[1], self.world.config
+        if self._untimed_since is not None:
+            self._untimed_s = max(self._untimed_s, min(config.untimed_s, t - self._untimed_since))
+        bound = config.progress_bound_s + self._untimed_s
         self._ran += (t - self._last) * self._running
         self._last = t
         if self._running and t - self._since > bound and not self.world.lacks_heads:

@@ -66,6 +66,8 @@ class Shrinking(Invariant):
 
     def _stream_lag(self, e: Entry, book: Book) -> None:
         config, after = self.world.config, list(book.base_ledger)
+        if any(cursor >= end for cursor, end in zip(after, config.stream_ends, strict=False)):
+            return  # a stream that has ended is left behind on purpose
         for stream, _, count in book.in_order():
             after[stream] += count
         lag, bound = max(after) - min(after), config.max_stream_lag + config.samples_per_step

@@ -21,6 +21,7 @@ from ..vocabulary import (
     MessageDelay,
     MessageReorder,
     NanGradient,
+    OtherProgram,
     ReplicaLostForEver,
     ScaleDown,
     StoreAway,
@@ -60,7 +61,10 @@ def is_promised(faults: Iterable[AnyFault], shape: JobShape) -> bool:
 
 
 def _out_of_retries(fault: AnyFault, shape: JobShape) -> frozenset[int]:
-    """Return the replicas whose own ranks ``fault`` cuts off from each other until the launcher gives up."""
+    """Return the replicas whose starts ``fault`` fails until the launcher gives up: it gives them another
+    program, or cuts their own ranks off from each other."""
+    if isinstance(fault, OtherProgram) and fault.duration >= RETRIES_SECONDS:
+        return fault.target().replicas(shape)
     if isinstance(fault, MessageDelay | MessageReorder):
         if fault.groups is not None or fault.seconds <= RESET_SECONDS:
             return frozenset()

@@ -101,6 +101,14 @@ def test_too_long_without_a_commit_is_a_violation(log):
     assert broken(log) == {"progress"}
 
 
+@pytest.mark.parametrize(("head", "violated"), [(2, set()), (-2, {"progress"})])
+def test_a_round_may_take_longer_only_until_a_replica_has_timed_its_steps(log, head, violated):
+    log[0][2]["untimed_s"] = 100.0
+    for entry in log[where(log, "head")[head] :]:
+        entry[1] += 15.0
+    assert broken(log) & {"progress"} == violated
+
+
 def test_a_job_that_stops_committing_for_good_is_a_violation(log):
     log[-1][1] += 15.0
     assert broken(log) == {"progress"}

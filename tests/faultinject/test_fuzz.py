@@ -16,6 +16,7 @@ from faultinject.vocabulary import (
     LinkFlap,
     MessageReorder,
     NanGradient,
+    OtherProgram,
     Pause,
     ReplicaLostForEver,
     StoreEmpty,
@@ -110,6 +111,7 @@ NOT_PROMISED = {
         MessageReorder(at=1.0, replica=r, duration=2000.0, seconds=30.0) for r in (0, 1)
     ],
     "too many run out of retries": [LinkFlap(at=1.0, replica=r, duration=2000.0) for r in (0, 1)],
+    "too many are not admitted for long": [OtherProgram(at=1.0, replica=r, duration=2000.0) for r in (0, 1)],
     "too many are gone for ever": [ReplicaLostForEver(at=1.0, replica=r) for r in (0, 1)],
     "a zombie that nobody succeeds": [
         Zombie(at=1.0, replica=0, delay=5.0),
