@@ -185,7 +185,7 @@ def test_an_edit_does_not_send_a_job_to_step_0_that_ends_its_loop_before_each_re
 
 
 @pytest.mark.parametrize(("name", "first"), [("WIDTH", "open"), ("VERBOSE", "ended")])
-def test_a_sweep_by_a_variable_goes_on_past_a_crashed_or_finished_trial_as_on_2782de28(starts, name, first):
+def test_a_sweep_by_a_variable_goes_on_past_a_crashed_or_finished_trial(starts, name, first):
     save(*starts.slurm(0, loop=first, **{name: 1})[:2])
     second = save(*starts.slurm(0, **{name: 2})[:2])
     assert Path(starts.slurm(1, **{name: 2})[2]).resolve() == second
@@ -209,7 +209,7 @@ def test_the_next_trial_of_a_queue_does_not_take_one_with_another_dropout(starts
 
 
 @pytest.mark.parametrize("seed", ["os.getpid()", "os.environ['SLURM_RESTART_COUNT']", "len(os.listdir())"])
-def test_a_seed_that_is_new_at_each_start_is_no_other_job_as_on_2782de28(starts, seed):
+def test_a_seed_that_is_new_at_each_start_is_no_other_job(starts, seed):
     starts.change(edit=("import os", f"import os, random; random.Random().seed({seed})"))
     saved = save(*starts.slurm(0, program=Program(seed=1))[:2])
     assert Path(starts.slurm(1, program=Program(seed=2))[2]).resolve() == saved

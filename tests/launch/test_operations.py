@@ -6,9 +6,9 @@ import textwrap
 import pytest
 
 from tests.processes import free_port_pair
-from tests.released.forked_scripts import FORKS, run_script, slurm
 from tests.stores.disk import small_disk
 from tests.stores.served import TOKEN
+from tests.train.forked_scripts import FORKS, run_script, slurm
 
 from .operated import EVICTION, OperatedJob, saved_steps, script
 

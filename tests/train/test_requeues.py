@@ -225,7 +225,7 @@ def test_one_trainer_gets_the_undisturbed_model_however_its_loop_has_ended(pytho
 @pytest.mark.parametrize(
     "arguments", [["+name=run-{}"], ["hydra.job.chdir=True", "hydra.run.dir=${{oc.env:AT}}"]]
 )
-def test_other_arguments_or_another_directory_begin_a_new_job_as_on_all_releases(python, tmp_path, arguments):
+def test_other_arguments_or_another_directory_begin_a_new_job(python, tmp_path, arguments):
     write(tmp_path, **HYDRA)
     for count in (0, 1):
         ended = python(tmp_path, *(word.format(count) for word in arguments), **slurm(count), AT=f"at{count}")

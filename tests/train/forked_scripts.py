@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 LIMIT_S = 240
-FORKS = pytest.mark.forks("tests.released.hydra_preload")
+FORKS = pytest.mark.forks("tests.train.hydra_preload")
 
 
 class Ended(NamedTuple):
