@@ -31,7 +31,7 @@ SHARDS: Final = ("sharded", "uneven", "restarting", "bookmarked", "old_shards")
 STREAMS: Final = ("iterable", "split_stream", "stateful_stream", "old_stream")
 DATA: Final = (*MAP_DATA, *SHARDS, *STREAMS, "drawn", "source", "bytes", "augmented")
 LAYOUTS: Final = ("single", "fsdp", "copies", "tp", "pp", "shrink", "shrink_tp")
-CLUSTERS: Final = ("local", "gpu", "warm", "nodes", "spare", "tcp", "etcd", "torchrun", "none")
+CLUSTERS: Final = ("local", "gpu", "warm", "nodes", "spare", "etcd", "torchrun", "none")
 CHANGES: Final = (
     "unseeded",
     "new_settings",

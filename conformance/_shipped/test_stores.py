@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from torch.distributed import TCPStore
 
 from conformance._shipped import machine
 from conformance.stores import ConsensusStoreConformance, Served
@@ -78,18 +77,6 @@ class TestEmbedded(ConsensusStoreConformance):
         command = [sys.executable, "-m", "ftruntime.stores.serve", f"--folder={tmp_path}", f"--port={port}"]
         with contextlib.closing(_Server(command, log, lambda: b"serving" in log.read_bytes())) as server:
             yield Served.at(f"{HOST}:{port}", server.restart)
-
-
-class TestTcp(ConsensusStoreConformance):
-    """The store in torch's TCPStore, which is not durable."""
-
-    capabilities = frozenset({"relayed", "seats"})
-    crowd = 8  # each asks again and again whether anything has changed
-
-    @pytest.fixture
-    def served(self) -> Iterator[Served]:
-        server = TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
-        yield Served.at(f"tcp://{HOST}:{server.port}")
 
 
 class TestEtcd(ConsensusStoreConformance):

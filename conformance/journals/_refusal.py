@@ -12,6 +12,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import where
 from ftruntime.stores.durable import is_shortened
 from ftruntime.stores.query import CONNECT, Connect
+from ftruntime.stores.where import split_kind
 
 
 class Uncheckable(ConfigError):
@@ -33,9 +34,9 @@ def _own_stores_loss(folder: Path) -> Loss | None:
 
 
 def _other_stores_loss(folder: Path) -> Loss | None:
-    at = where(msgspec.json.decode((folder / CONNECT).read_bytes(), type=Connect).store)
-    if at.kind != "etcd":
-        return None if at.kind == "embedded" else Loss.NO_HISTORY
+    store = msgspec.json.decode((folder / CONNECT).read_bytes(), type=Connect).store
+    if (kind := split_kind(store)[0]) != "etcd":
+        return None if kind == "embedded" else Loss.NO_HISTORY
     from ftruntime.stores.etcd.history import is_compacted
 
-    return Loss.ETCD_HISTORY if is_compacted(at.endpoints) else None
+    return Loss.ETCD_HISTORY if is_compacted(where(store).endpoints) else None

@@ -15,7 +15,7 @@ from pathlib import Path
 from ftruntime.limits import notice_seconds
 from ftruntime.log.clock_names import record_clock
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.wire import Endpoint, Loop, checked_token, local_address
+from ftruntime.wire import Loop, checked_token, local_address
 
 from .embedded import EmbeddedStore
 from .wal import DamagedLog
@@ -40,11 +40,6 @@ def _arguments(given: list[str]) -> argparse.Namespace:
     parser.add_argument("--job", default="job", help="name of the job; members of another are refused")
     parser.add_argument("--interface", default="lo", help="interface, network or address to serve at")
     parser.add_argument("--port", type=int, default=29600, help="0: any free port")
-    parser.add_argument(
-        "--tcpstore",
-        action="store_true",
-        help="serve a bare TCPStore instead, for FTHSDP_STORE=tcp://HOST:PORT",
-    )
     parser.add_argument("--history", action="store_true", help="never shorten the log, so it can be audited")
     return parser.parse_args(given)
 
@@ -73,37 +68,17 @@ def serve(arguments: argparse.Namespace) -> None:
 
     signal.signal(signal.SIGTERM, lambda *_: loop.call(lambda: stop_after_ranks(loop.now() + notice_s)))
     signal.signal(signal.SIGINT, lambda *_: loop.call(loop.stop))
-    _say(embedded.endpoint)
+    print(f"serving {embedded.endpoint.host} {embedded.endpoint.port}", flush=True)
     try:
         loop.run()
     finally:
         embedded.close()
 
 
-def serve_tcpstore(port: int, interface: str = "lo") -> None:
-    """Serve a TCPStore at ``interface`` until SIGTERM. It is not durable. Raises ConfigError, OSError."""
-    from .tcp.serving import serve_at
-
-    ends = (signal.SIGTERM, signal.SIGINT)
-    signal.pthread_sigmask(signal.SIG_BLOCK, ends)
-    host = local_address(interface)
-    served = serve_at(host, port)
-    _say(Endpoint(host, served.port))
-    signal.sigwait(ends)
-
-
-def _say(endpoint: Endpoint) -> None:
-    print(f"serving {endpoint.host} {endpoint.port}", flush=True)
-
-
 def main(given: list[str] | None = None) -> int:
     """Serve a store as the command line says, and return the exit status."""
     try:
-        arguments = _arguments(sys.argv[1:] if given is None else given)
-        if arguments.tcpstore:
-            serve_tcpstore(arguments.port, arguments.interface)
-        else:
-            serve(arguments)
+        serve(_arguments(sys.argv[1:] if given is None else given))
     except (ConfigError, DamagedLog, OSError) as error:
         print(f"the store stops: {error}", file=sys.stderr)
         return 1

@@ -19,12 +19,8 @@ from .client import EmbeddedClient
 from .seam import Client, StoreCallbacks, StoreFactory, StoreOptions, StoreUnavailable
 from .threaded import Backend, ThreadedClient
 
-FORMS: Final = (
-    "HOST:PORT (embedded store), etcd://HOST:PORT,HOST:PORT, tcp://HOST:PORT (TCPStore) "
-    "or KIND://ADDRESS (a plug-in)"
-)
-BUILT_IN: Final = ("embedded", "etcd", "tcp")
-NEEDS: Final = {"etcd": ("aetcd", "fthsdp[etcd]"), "tcp": ("torch", "torch")}  # module, what to install
+FORMS: Final = "HOST:PORT (embedded store), etcd://HOST:PORT,HOST:PORT or KIND://ADDRESS (a plug-in)"
+BUILT_IN: Final = ("embedded", "etcd")
 ASK_AGAIN_S: Final = 0.2
 _CLIENT: Final = (*Client.__annotations__, *(name for name in vars(Client) if not name.startswith("_")))
 _HOST_PORT: Final = r"(?:[\w.-]+|\[[^]]+\]):\d+"
@@ -50,9 +46,15 @@ class Where(msgspec.Struct, frozen=True, omit_defaults=True):
         return address if self.kind == "embedded" else f"{self.kind}://{address}"
 
 
+def split_kind(text: str) -> tuple[str, str]:
+    """Return the kind of store that ``text`` names, which need not be installed, and its address."""
+    kind, separator, address = text.partition("://")
+    return (kind, address) if separator else ("embedded", text)
+
+
 def where(text: str) -> Where:
     """Parse a store address. Raises a one-line ConfigError."""
-    kind, address = text.split("://", 1) if "://" in text else ("embedded", text)
+    kind, address = split_kind(text)
     if kind not in BUILT_IN:
         return _where_plugin(text, kind, address)
     if kind == "embedded" and (named := re.fullmatch(rf"({_HOST_PORT})(/[0-9a-f]{{16}})", address)):
@@ -60,8 +62,8 @@ def where(text: str) -> Where:
     places = address.split(",")
     if len(places) > 1 and kind != "etcd":
         raise ConfigError(f"store {text!r}: only an etcd has several endpoints; give it as {FORMS}")
-    if kind in NEEDS and importlib.util.find_spec(NEEDS[kind][0]) is None:
-        raise ConfigError(f"store {text!r}: {NEEDS[kind][0]} is missing; install {NEEDS[kind][1]}")
+    if kind == "etcd" and importlib.util.find_spec("aetcd") is None:
+        raise ConfigError(f"store {text!r}: aetcd is missing; install fthsdp[etcd]")
     endpoints = tuple(_endpoint(text, place) for place in places)
     if kind == "etcd":
         from .etcd.tls import credentials
@@ -108,8 +110,8 @@ def connect(
     """
     if at.kind == "embedded":
         return EmbeddedClient(loop, at.endpoints[0], token, who, ears, source, of, at.path[1:])
-    if at.kind in BUILT_IN:
-        return ThreadedClient(loop, ears, backend(at, token, who, ears.change is not None, of))
+    if at.kind == "etcd":
+        return ThreadedClient(loop, ears, _etcd(at, token, who, ears.change is not None, of))
     client = _factory(at.kind)(loop, StoreOptions(at.endpoints, at.path, who.job, token), ears)
     if missing := [name for name in _CLIENT if not hasattr(client, name)]:
         raise ConfigError(
@@ -119,15 +121,11 @@ def connect(
     return client
 
 
-def backend(at: Where, token: bytes, who: PeerIdentity, watches: bool, of: Address | None = None) -> Backend:
-    """Return the back end of an etcd or a TCPStore. Without ``watches`` it follows only ranks' endpoints."""
-    if at.kind == "etcd":
-        from .etcd import EtcdBackend
+def _etcd(at: Where, token: bytes, who: PeerIdentity, watches: bool, of: Address | None = None) -> Backend:
+    """Return the back end of an etcd. Without ``watches`` it follows only ranks' endpoints."""
+    from .etcd import EtcdBackend
 
-        return EtcdBackend(at.endpoints, token, who.job, watches, max(0, who.replica), of)
-    from .tcp import TcpBackend
-
-    return TcpBackend(at.endpoints[0], token, who.job, watches)
+    return EtcdBackend(at.endpoints, token, who.job, watches, max(0, who.replica), of)
 
 
 def read_status(
@@ -135,8 +133,8 @@ def read_status(
 ) -> tuple[store.View, tuple[Report, ...]]:
     """Return a store's content and, if that kind of store has them, status reports. Raises
     StoreUnavailable."""
-    if at.kind in NEEDS:
-        return backend(at, token, who, watches=False).look()
+    if at.kind == "etcd":
+        return _etcd(at, token, who, watches=False).look()
     loop = Loop()
     answers: dict[int, store.Answer] = {}
     client = connect(loop, at, token, who, StoreCallbacks(answers.__setitem__, None, lambda seats: None))

@@ -1,6 +1,6 @@
 """Runs a drawn job on a cluster on loopback.
 
-``nodes`` has a node for each rank, and ``spare`` one more. ``tcp`` and ``etcd`` are other stores,
+``nodes`` has a node for each rank, and ``spare`` one more. ``etcd`` is another store,
 ``torchrun`` is another launcher, and with ``none`` the script runs alone. With ``warm`` the launcher starts
 ranks in its own way, which costs an import of torch; otherwise they are forks of the test's server.
 """
@@ -124,11 +124,10 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
             cluster.start(NODE, cluster.spare)
         own = f"--ranks-per-node 1 --interface {LOOPBACK} --port {port} --store-port {free_port()}".split()
     else:
-        tcp = partial(_serve, "--tcpstore", "--port", str(port))
-        cluster.start(services.STORE, tcp if recipe.cluster == "tcp" else partial(_etcd, port, free_port()))
+        cluster.start(services.STORE, partial(_etcd, port, free_port()))
         _wait_for(port)
         del os.environ["FTHSDP_TOKEN"]  # an external store knows a job by its token, which the folder keeps
-        own = ["--store", f"{recipe.cluster}://{LOOPBACK}:{port}", "--", *program]
+        own = ["--store", f"etcd://{LOOPBACK}:{port}", "--", *program]
     cluster.start(services.LAUNCHER, partial(run_with_forked_ranks, "launch", [*arguments[:split], *own]))
     return cluster.wait(services.LAUNCHER)
 

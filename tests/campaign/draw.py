@@ -33,7 +33,7 @@ DATA: Final = (
     *("repeated", "drawn", *SHARDS, *STREAMS, "source", "bytes"),
 )
 LAYOUTS: Final = (*["single"] * 6, "fsdp", "copies", "tp", "pp", "shrink", "shrink_tp")
-CLUSTERS: Final = (*["local", "gpu"] * 4, "warm", "nodes", "spare", "tcp", "etcd", "etcd", "torchrun", "none")
+CLUSTERS: Final = (*["local", "gpu"] * 4, "warm", "nodes", "spare", "etcd", "etcd", "torchrun", "none")
 HABITS: Final = (
     *(
         "none",

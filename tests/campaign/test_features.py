@@ -58,7 +58,7 @@ UNUSED_WORDS = {
     "break edited_rate unsaved": "they end the job or a replica, and so leave the episodes out",
     "dropout noise": "the plain loop cannot repeat them; jobs with metrics compare their random numbers",
     "shrink_tp": "the campaign draws it",
-    "warm nodes spare tcp etcd torchrun none": "other launchers and stores, which the campaign draws",
+    "warm nodes spare etcd torchrun none": "other launchers and stores, which the campaign draws",
     "ftar ftar_in_python ftar_interpreted": "FTAR is the default on GPUs, and has a suite of its own",
 }
 

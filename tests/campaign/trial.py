@@ -46,7 +46,6 @@ OF_THE_LAUNCHER: Final = ("bad_node", "gpu_broken", "zombie", "launcher_early", 
 SECOND: Final = ("second_submission", "second_job")
 # The kinds that each cluster cannot have, and those that only it can show.
 IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
-    "tcp": (*LOSING_DATA, *SECOND),
     "etcd": (*LOSING_DATA, *SECOND),
     "nodes": SECOND,
     "spare": SECOND,
@@ -55,7 +54,6 @@ IMPOSSIBLE: Final[dict[str, tuple[str, ...]]] = {
     "none": tuple(SUPPORTED),
 }
 TELLING: Final[dict[str, tuple[str, ...]]] = {
-    "tcp": ("store_restart", "live_page", "order"),
     "etcd": ("store_restart", "live_page", "order"),
     "nodes": ("bad_node", "launcher_killed", "node_lost", "gpu_broken"),
     "spare": ("node_lost", "drain", "launcher_killed", "bad_node", "gpu_broken"),
@@ -138,7 +136,7 @@ class DrawnTrial(Trial):
                 return v.BadNode(rank=fault.rank, step=fault.step, point=fault.point, symptom="hang")
             if isinstance(fault, v.JobKilled) and self.recipe.cluster in ("etcd", "torchrun"):
                 return msgspec.structs.replace(fault, folder="same")
-            if isinstance(fault, v.Order) and self.recipe.cluster in ("etcd", "tcp"):
+            if isinstance(fault, v.Order) and self.recipe.cluster == "etcd":
                 return msgspec.structs.replace(fault, order="go_back") if fault.order == "skip" else fault
             if isinstance(fault, v.Order) and self.recipe.data in READ_AHEAD:
                 return msgspec.structs.replace(fault, order="skip")

@@ -26,7 +26,6 @@ from .hosts import EmbeddedHost
 from .replay import replay
 from .toy import ELEMENTS
 
-LIBRARIES = {"tcp": ["torch.distributed"]}
 # The defaults, which a busy machine does not reach, with quicker retries.
 TIMEOUTS = Timeouts(store=0.5, poll=1.0, range=2.0, rollback_grace=10.0, linger=60.0)
 CONFIG = JobConfig(
@@ -80,8 +79,7 @@ class Cluster:
         self.loop, self.head, self.leased, self.began = Loop(), None, set(), time.monotonic()
         self.store = host(self.folder / "store")
         self.where, self.endpoint = self.store.where, self.store.where.endpoints[0]
-        imports = LIBRARIES.get(self.where.kind, [])
-        self._forks = ForkedRanks(ROOT, "tests.driver.rank", "numpy.random", *imports)
+        self._forks = ForkedRanks(ROOT, "tests.driver.rank", "numpy.random")
         self.journal = Journal(self.journals / "test.log")
         callbacks = StoreCallbacks(lambda call, answer: None, self._watched, lambda seats: None)
         self._client = connect(

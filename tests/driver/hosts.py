@@ -5,7 +5,7 @@ from __future__ import annotations
 from conformance.journals.heads import from_changes, heads
 from ftruntime.stores import Where
 from tests.stores.etcd import Etcd
-from tests.stores.served import TOKEN, start_store, start_tcpstore
+from tests.stores.served import TOKEN, start_store
 
 
 class EmbeddedHost:
@@ -58,21 +58,3 @@ class EtcdHost:
 
     def heads(self):
         return from_changes(self._past)
-
-
-class TcpHost:
-    """A TCPStore: what it knew ends with it."""
-
-    def __init__(self, folder):
-        self._process, endpoint = start_tcpstore()
-        self.where = Where((endpoint,), "tcp")
-
-    def kill(self):
-        self._process.kill()
-        self._process.wait()
-        self._process.stdout.close()
-
-    close = kill
-
-    def start(self):
-        self._process, _ = start_tcpstore(self.where.endpoints[0].port)

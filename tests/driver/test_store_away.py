@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import time
 
 import pytest
@@ -15,11 +16,17 @@ from .cluster import CONFIG
 from .toy import Toy
 
 
-@pytest.mark.parametrize(
-    ("store", "reason"), [("127.0.0.1:9", "connection refused"), ("tcp://127.0.0.1:9", "Connection refused")]
-)
+@pytest.fixture
+def store():
+    """The address of a port that is ours, and at which nothing listens."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{unused.getsockname()[1]}"
+
+
 @pytest.mark.real_time
-def test_a_rank_that_cannot_reach_the_store_says_so_in_one_line(store, reason, monkeypatch, capfd):
+def test_a_rank_that_cannot_reach_the_store_says_so_in_one_line(store, monkeypatch, capfd):
+    reason = "connection refused"
     monkeypatch.setattr(waits, "TICK_S", 0.01)
     driver = Driver(Settings(CONFIG, 1, 0, 0, where(store), TOKEN), Toy(0, len(CONFIG.ftar.buckets)))
     driver.start()

@@ -25,7 +25,7 @@ from ftruntime.observe._uncheckable import INCOMPLETE, Loss, copy_loss, loss_in
 from ftruntime.protocol import effects
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import MemberId
-from ftruntime.stores import DurableRegister, RankEndpoint, durable, where
+from ftruntime.stores import DurableRegister, RankEndpoint, Where, durable, where
 from ftruntime.stores.query import Connect
 from ftruntime.wire import Endpoint
 from tests.processes import Processes
@@ -167,9 +167,9 @@ def test_a_node_drops_the_mark_of_a_lost_store_but_not_that_of_its_own_ranks(tmp
 
 def test_a_store_without_history_is_refused_and_marked(tmp_path):
     (tmp_path / "journals").mkdir()
-    Connect("tcp://127.0.0.1:9", "job", TOKEN).write(tmp_path)
+    Connect("tcp://127.0.0.1:9", "job", TOKEN).write(tmp_path)  # a kind that releases up to 0.11 had
     assert "keeps no history" in (line := refusal(tmp_path)) and "without --store" in line
-    _store_history._watch(where("tcp://127.0.0.1:9"), tmp_path / "journals")
+    _store_history._watch(Where((), "plug-in"), tmp_path / "journals")
     assert loss_in(tmp_path / "journals") is Loss.NO_HISTORY
 
 

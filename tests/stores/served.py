@@ -18,14 +18,7 @@ TOKEN = "a token of the tests, long enough"
 
 def start_store(folder, port=0):
     """A process that serves ``folder``, and where."""
-    return _start("--folder", str(folder), "--port", str(port), "--history")
-
-
-def start_tcpstore(port=0):
-    return _start("--tcpstore", "--port", str(port))
-
-
-def _start(*arguments):
+    arguments = ["--folder", str(folder), "--port", str(port), "--history"]
     command = [sys.executable, "-m", "ftruntime.stores.serve", *arguments]
     environment = {**os.environ, "FTHSDP_TOKEN": TOKEN, "PYTHONPATH": str(ROOT)}
     process = subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT, env=environment, text=True)

@@ -18,7 +18,6 @@ from ftruntime.wire import Endpoint
         ("localhost:29600", Where((Endpoint("localhost", 29600),))),
         ("store-0.yet-to-come:29600", Where((Endpoint("store-0.yet-to-come", 29600),))),
         ("[::1]:29600", Where((Endpoint("::1", 29600),))),
-        ("tcp://127.0.0.1:29500", Where((Endpoint("127.0.0.1", 29500),), "tcp")),
     ],
 )
 def test_a_store_address_gives_its_kind_and_location(text, found):
@@ -40,7 +39,7 @@ def test_etcd_servers_keep_their_host_names():
         ("zookeeper://a:1", "there is no 'zookeeper'; give it as"),
         ("a:1,b:2", "only an etcd has several endpoints"),
         ("etcd://a:1,b", "'b' is no HOST:PORT"),
-        ("tcp://127.0.0.1:99999", "'127.0.0.1:99999' is no HOST:PORT"),
+        ("127.0.0.1:99999", "'127.0.0.1:99999' is no HOST:PORT"),
     ],
 )
 def test_an_invalid_store_address_gives_a_one_line_error(text, reason, capsys, tmp_path):

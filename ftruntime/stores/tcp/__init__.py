@@ -1,7 +1,1 @@
-"""Keeps a job's head, records and leases in a torch.distributed.TCPStore."""
-
-from __future__ import annotations
-
-from .backend import TcpBackend
-
-__all__ = ["TcpBackend"]
+"""Serves and dials the TCPStores through which ranks meet."""

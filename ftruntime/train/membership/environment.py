@@ -96,7 +96,7 @@ def new_job_id(me: Environment, name: str) -> str:
     if me.job_id:
         return me.job_id
     address = ""
-    if me.store.kind in ("embedded", "tcp"):
+    if me.store.kind == "embedded":
         host, port = me.store.endpoints[0].host, me.store.endpoints[0].port
         with contextlib.suppress(OSError):
             host = min(str(found[4][0]) for found in socket.getaddrinfo(host, port))
