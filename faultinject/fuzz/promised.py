@@ -17,6 +17,8 @@ from ..shape import JobShape
 from ..vocabulary import (
     AnyFault,
     Crash,
+    LauncherEarly,
+    LauncherTwice,
     LinkFlap,
     MessageDelay,
     MessageReorder,
@@ -40,6 +42,7 @@ RETRIES_SECONDS = 300.0  # a replica whose starts all fail may be out of retries
 RESET_SECONDS = 15.0  # a connection on which a message is later than this is reset
 NEEDS_STORE = StoreSlow | StoreAway | StoreRestart | StoreLostAnswer | StoreLeaderChange
 GONE = ReplicaLostForEver | ScaleDown
+LEAVES_ZOMBIE = Zombie | LauncherEarly | LauncherTwice
 LOSES_HEAD = StoreEmpty | StoreRestoredOld
 
 
@@ -52,7 +55,7 @@ def is_promised(faults: Iterable[AnyFault], shape: JobShape) -> bool:
     faults = tuple(faults)
     lost = {fault.replica for fault in faults if isinstance(fault, GONE)}
     # A zombie that has no successor is fenced by nobody: to the store it lives, and no peer reaches it.
-    unfenced = {fault.replica for fault in faults if isinstance(fault, Zombie)} & lost
+    unfenced = {fault.replica for fault in faults if isinstance(fault, LEAVES_ZOMBIE)} & lost
     lost.update(*(_out_of_retries(fault, shape) for fault in faults))
     if unfenced or len(lost) > shape.replicas - shape.min_replicas:
         return False

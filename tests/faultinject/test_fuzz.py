@@ -13,6 +13,7 @@ from faultinject.points import POINTS
 from faultinject.vocabulary import (
     CorruptGradient,
     Crash,
+    LauncherEarly,
     LinkFlap,
     MessageReorder,
     NanGradient,
@@ -116,6 +117,10 @@ NOT_PROMISED = {
     "a zombie that nobody succeeds": [
         Zombie(at=1.0, replica=0, delay=5.0),
         ReplicaLostForEver(at=2.0, replica=0),
+    ],
+    "a successor that is removed at once": [
+        LauncherEarly(at=1.0, replica=0),
+        ReplicaLostForEver(at=1.0, replica=0),
     ],
     "who knew the head is dead": [CRASH, StoreRestoredOld(at=60.0, versions=2)],
     "somebody may be away by then": [Crash(step=1, phase=Phase.VOTE, rank=(0, 0)), StoreEmpty(at=60.0)],
