@@ -127,11 +127,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             "The least time between two reports of a replica for `fthsdp status`. With 0 it sends none.",
         ),
     },
-    "Emulation and compiled code": {
-        "FTHSDP_EMULATE": (
-            "",
-            "`1` runs a script with [mock modules](emulate.md#emulate-your-own-script).",
-        ),
+    "Compiled code": {
         "FTHSDP_COMPILED": (
             "the cache",
             "The folder of the [emulator](../emulator/README.md)'s compiled core, or `off` for plain Python.",

@@ -1,7 +1,6 @@
 """Mock GPUs, a network model and a consensus store in virtual time, and their driver.
 
-``Emulation`` runs a job of ``RunSettings`` and writes an ``EventLog``. ``mock_modules`` replaces a torch
-model's modules with mocks that compute nothing.
+``Emulation`` runs a job of ``RunSettings`` and writes an ``EventLog``.
 """
 
 from __future__ import annotations
@@ -16,13 +15,11 @@ if TYPE_CHECKING:
 
     from .config.settings import RunSettings
     from .emulation import Emulation
-    from .modules.model import mock_modules
 
 _LAZY = {
     "Emulation": ".emulation", "EventLog": "ftruntime.log.eventlog", "RunSettings": ".config.settings",
-    "mock_modules": ".modules.model",
 }  # fmt: skip
-__all__ = ["Emulation", "EventLog", "RunSettings", "mock_modules"]
+__all__ = ["Emulation", "EventLog", "RunSettings"]
 
 
 def __getattr__(name: str) -> Any:
