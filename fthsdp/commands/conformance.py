@@ -1,4 +1,4 @@
-"""``fthsdp conformance``: compares conformance test reports, and the behaviour of different drivers."""
+"""``fthsdp conformance``: compares conformance test reports."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ import click
 from conformance.results import differences, load
 
 from ..cli import OK, WRONG, UserError
-from ..selftest.parity.command import parity
 
 REPORT = click.Path(path_type=Path)
 
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"]})
 def conformance() -> None:
-    """Compare conformance reports, or the emulator with real processes.
+    """Compare conformance reports.
 
     To run the conformance suite itself: pytest --pyargs conformance
 
@@ -25,7 +24,6 @@ def conformance() -> None:
     Examples:
       fthsdp conformance compare old/report.json new/report.json
       fthsdp conformance matrix report/report.json
-      fthsdp conformance parity examples/deaths.json
     """
 
 
@@ -81,6 +79,3 @@ def matrix(report: Path) -> None:
     click.echo(f"|---|{'---|' * len(names)}")
     for test, outcomes in rows.items():
         click.echo(f"| `{test}` | {' | '.join(outcomes.get(name, '') for name in names)} |")
-
-
-conformance.add_command(parity)
