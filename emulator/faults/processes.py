@@ -60,8 +60,7 @@ def _pause(i: Injector, processes: list[Process]) -> Callable[[float], None]:
 def zombie(i: Injector, fault: v.Zombie, now: float) -> None:
     """Pause the replica's processes, have the launcher presume them dead, and resume them after ``delay``."""
     processes = i.job.hosts.detach(fault.replica)
-    hub_only = i.runs_hub and not i.job.positions  # in real time, all processes are in workers
-    if not (i.hub.launcher.runs(fault.replica) if hub_only else processes):
+    if not processes:
         return
     resume = _pause(i, processes)
     if i.runs_hub:

@@ -51,7 +51,6 @@ class AnyLeader(Protocol):
 class Hub:
     """Holds the parts of ``job`` that exist only once, such as the consensus store and the launchers.
 
-    hears_of_ends: whether hosts report when a life has ended
     over:    the virtual time at which the run ends, in seconds; infinity until that is known
     rounds:  the number of the last round that was opened
     """
@@ -65,7 +64,6 @@ class Hub:
         self.store = EmulatedStore(self.kernel, store, self._store_log, self.config.on_unreadable == "wait")
         self.launcher = ShrinkingLauncher(self, FIRST_WARM_UP_S)
         self.agenda = Agenda(schedule)
-        self.hears_of_ends = False  # true in real time
         self.over = float("inf")
         self.rounds = self.steps_committed = self.step_reached = 0
         self.productive = 0.0

@@ -16,9 +16,7 @@ from .process import Process
 from .process_state import (
     FoldedReplica,
     HostsOfProcess,
-    HubOfLeaders,
     JobOfProcess,
-    OtherReplicas,
     OtherWorkers,
     PointsOfProcess,
     ProcessState,
@@ -75,22 +73,6 @@ class Crossing(OtherWorkers, Protocol):
     def next(self, stop: float) -> tuple[float, ...] | None: ...
     def command(self, command: Command, now: float) -> None: ...
     def report(self, report: Report, now: float) -> None: ...
-
-
-class WorkersWithHub(OtherReplicas, Protocol):
-    """A real-time worker's connection to the other workers and to the coordinating process (the hub)."""
-
-    @property
-    def hub(self) -> HubOfLeaders: ...
-
-
-class WorkersOfHub(Protocol):
-    """The coordinator's connection to real-time workers. ``final_states`` has each leader's last state."""
-
-    final_states: list[list[Any]]
-
-    def inject(self, faults: tuple[AnyFault, ...], now: float) -> None: ...
-    def see_off(self) -> float: ...
 
 
 class EmulatedJob(JobOfProcess, Protocol):

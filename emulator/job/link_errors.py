@@ -6,18 +6,14 @@ import math
 
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
-from ftruntime.protocol.ids import Address, Incarnation, Replica, Round
+from ftruntime.protocol.ids import Address, Incarnation, Round
 
 from .process_state import ProcessState
 
 
 def refused(process: ProcessState, to: Address, back: float, now: float) -> None:
     """Tell ``process`` at time ``back`` that its connection is refused, since no process runs at ``to``."""
-    refused_by(process, to[0], process.job.hosts.known(to), back, now)
-
-
-def refused_by(process: ProcessState, peer: Replica, life: Incarnation, back: float, now: float) -> None:
-    """Deliver PeerLost for incarnation ``life`` of ``peer`` at time ``back``."""
+    peer, life = to[0], process.job.hosts.known(to)
     if process.reported.get(peer, 0.0) > now:
         return  # under way already
     process.reported[peer] = back
@@ -53,6 +49,4 @@ def reconnect(process: ProcessState, effect: f.Reconnect, now: float) -> None:
 def _life_at(process: ProcessState, to: Address) -> Incarnation:
     """The incarnation of the process at ``to``; 0 if there is none."""
     target = process.job.processes.get(to)
-    if target is None and process.job.elsewhere is not None:
-        return process.job.hosts.known(to)
     return 0 if target is None else target.member.incarnation

@@ -5,7 +5,6 @@ schedule.json        every fault that happened: a schedule that can be run again
 events.log           the event log; events.1.log ...: of other workers, read together with it
 summary.json         the results
 trace.perfetto.json  for ui.perfetto.dev
-workers.json         with --clock wall, while it runs: its worker processes
 error.txt            only if the emulation itself failed: the traceback
 
 Every file but the log is written atomically, by renaming a temporary file.
@@ -33,10 +32,9 @@ from .open_files import check_descriptors
 from .summary import SCHEMA
 
 SETTINGS, SCHEDULE, EVENTS = "settings.json", "schedule.json", "events.log"
-PIDS = "workers.json"
 SUMMARY, TRACE, ERROR = "summary.json", "trace.perfetto.json", "error.txt"
 OF_WORKERS = ("events.*.log", "events.*.error")
-FILES = (SETTINGS, SCHEDULE, EVENTS, SUMMARY, TRACE, ERROR, PIDS)
+FILES = (SETTINGS, SCHEDULE, EVENTS, SUMMARY, TRACE, ERROR)
 RUNS = Path("runs")  # parent of default run folders
 MOST_BYTES = 64 << 20  # of a summary
 MOST_NAMES = 1_000

@@ -8,7 +8,6 @@ from __future__ import annotations
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -121,7 +120,7 @@ def _run(
         path = folder.path / EVENTS
         with (
             TraceWriter(folder.path / TRACE, settings.replicas) as trace,
-            _crew(settings, faults, path, meeting, progress) as team,
+            crew(settings, faults, path, meeting, progress.meeting) as team,
         ):
             log = EventLog(path)
             emulation = build(settings, faults, log, trace.span, progress, team.crossing)
@@ -145,16 +144,6 @@ def _run(
     return _write(
         settings, folder, emulation, total, checked, Ended(interrupted, error or not_kept, wall, spent)
     )
-
-
-def _crew(
-    settings: RunSettings, faults: Faults, path: Path, meeting: Meeting | None, progress: Progress
-) -> AbstractContextManager[Any]:
-    if settings.clock == "wall":
-        from ..realtime import host_crew
-
-        return host_crew(settings, path)
-    return crew(settings, faults, path, meeting, progress.meeting)
 
 
 def _keep_faults(settings: RunSettings, folder: RunDir, emulation: Any) -> str:

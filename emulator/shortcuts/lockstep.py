@@ -135,7 +135,7 @@ class LockStep:
         self._replicas = range(job.config.replicas)
         self.folded = self.deferred_lanes = 0
         self._recorded = self._records = 0
-        self._defers = job.settings.clock == "virtual" and not job.settings.fold
+        self._defers = not job.settings.fold
         self._links: dict[Position, tuple[Tier, ...]] = {}
         # The gradients of each ring's members, by position and round.
         self._shares: list[dict[Round, Any]] = [{} for _ in range(job.config.ranks_per_replica)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import get_type_hints
 
 import pytest
@@ -99,15 +100,6 @@ def test_json_files_and_dashed_keys_are_accepted(tmp_path):
         ({"seed": -1}, "seed is -1"),
         ({"seed": 2**64}, "seed is 18446744073709551616"),
         ({"step_seconds": 0.0}, "step_seconds is 0"),
-        ({"clock": "wall", "workers": 13}, "workers is 13: with clock wall it must be 1 to replicas, 12"),
-        ({"clock": "wall", "speed": 51.0}, "speed is 51: it must be above 0 and at most 50"),
-        ({"clock": "wall", "fidelity": "tensor"}, "fidelity is tensor: with clock wall only fingerprint"),
-        (
-            {"clock": "wall", "checkpoint_every": 5},
-            "checkpoint_every is 5: with clock wall there is no storage",
-        ),
-        ({"clock": "wall", "fold": True}, "fold is for clock virtual"),
-        ({"speed": 2.0}, "speed 2 does nothing without clock wall"),
         ({"step_seconds": float("inf")}, "step_seconds is inf"),
         ({"step_seconds": 70.0}, "step_seconds 70 with jitter 0 is too long for timeouts.round 60 s"),
         ({"step_seconds": 50.0, "jitter": 0.5}, "step_seconds 50 with jitter 0.5"),
@@ -232,10 +224,16 @@ def test_the_virtual_time_limit_grows_with_the_number_of_steps():
     assert make_settings({"steps": 2000}).stop_seconds > 10 * 2000 * 20.0
 
 
-def test_a_fast_wall_clock_run_lengthens_the_timeouts_for_answers():
-    fast = make_settings({"clock": "wall", "speed": 40.0}).job_config().timeouts
-    assert (fast.seal, fast.store, fast.range, fast.chunk) == (20.0, 20.0, 20.0, 20.0)
-    assert make_settings({"clock": "wall"}).job_config() == make_settings({}).job_config()
+@pytest.mark.parametrize(
+    "old", [{"clock": "virtual", "speed": 1.0}, {"clock": "wall", "speed": 20.0}, {"checksum_every": 1}]
+)
+def test_only_stored_settings_may_have_keys_that_are_gone(tmp_path, old):
+    job = {"replicas": 6, "ranks_per_replica": 2, "workers": 3 if old.get("clock") == "wall" else 1}
+    (file := tmp_path / "settings.json").write_text(json.dumps({"run_schema": 4, **job, **old}))
+    assert make_settings({}, file).replicas == 6
+    file.write_text(json.dumps(job | old))
+    with pytest.raises(ConfigError, match=f"{next(iter(old))} is no setting"):
+        make_settings({}, file)
 
 
 def test_settings_shared_with_a_real_job_have_its_types_and_defaults():

@@ -176,7 +176,6 @@ def test_a_replica_grows_only_if_the_gain_exceeds_the_cost_of_the_restart():
         ({"shrink_by": "gpu"}, "it must be 2 to 4"),
         ({"extra_power": 0.3}, "set shrink_by to gpu"),
         ({"spare_hosts": -1}, "0 or more"),
-        ({"clock": "wall"}, "need clock virtual"),
         ({"on_gpu_loss": "restart", "domain_gpus": 2}, "does nothing"),
     ],
 )
