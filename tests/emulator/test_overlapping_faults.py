@@ -18,13 +18,23 @@ def times(kind, *faults):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("slow", [partial(Slow, rank=(1, 1)), StoreSlow], ids=["slow", "store_slow"])
-def test_factors_multiply_while_faults_overlap(slow):
-    nested = slow(at=10.0, duration=120.0, factor=1.25), slow(at=40.0, duration=30.0, factor=1.5)
+def test_a_devices_factors_multiply_while_faults_overlap():
+    """No faults follow each other here, since a fault does not slow a pass that was queued before it."""
+    slow = partial(Slow, rank=(1, 1))
+    outer, inner = slow(at=10.0, duration=120.0, factor=1.25), slow(at=40.0, duration=30.0, factor=1.25)
+    twice = times("head", outer, inner, inner)
+    assert twice == times("head", outer, slow(at=40.0, duration=30.0, factor=1.25**2))
+    assert twice != times("head", outer, inner)
+    assert twice != times("head", slow(at=10.0, duration=60.0, factor=1.25), inner, inner)
+
+
+@pytest.mark.slow
+def test_factors_multiply_while_faults_overlap():
+    nested = StoreSlow(at=10.0, duration=120.0, factor=1.25), StoreSlow(at=40.0, duration=30.0, factor=1.5)
     in_turn = (
-        slow(at=10.0, duration=30.0, factor=1.25),
-        slow(at=40.0, duration=30.0, factor=1.875),
-        slow(at=70.0, duration=60.0, factor=1.25),
+        StoreSlow(at=10.0, duration=30.0, factor=1.25),
+        StoreSlow(at=40.0, duration=30.0, factor=1.875),
+        StoreSlow(at=70.0, duration=60.0, factor=1.25),
     )
     assert times("head", *nested) == times("head", *in_turn) != times("head", *in_turn[:2])
 
