@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import pickle
 import re
 import warnings
@@ -12,7 +13,7 @@ from typing import Any
 
 import msgspec
 from torch import Tensor
-from torch.distributed.checkpoint.metadata import Metadata
+from torch.distributed.checkpoint.metadata import Metadata, TensorProperties
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import (
@@ -39,6 +40,22 @@ EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of eac
 GROUP_KEY = re.compile(r"optimizer\.(param_groups\w*)\.(\d+)\.(params|lr)")
 # Saving or training without a process group is intended here.
 warnings.filterwarnings("ignore", "torch.distributed is (disabled|unavailable|uninit)", UserWarning)
+
+
+class _CommonProperties(TensorProperties):
+    """Reads the five fields that all supported versions of torch store. 2.16 adds a sixth, the strides, which
+    older ones refuse and no restore needs."""
+
+    def __setstate__(self, state: Any) -> None:
+        super().__setstate__(state[:5])
+        # An index may be stored again, and torch's tools must not need fthsdp to read it.
+        self.__class__ = TensorProperties  # type: ignore[assignment]
+
+
+class _IndexUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return _CommonProperties if found is TensorProperties else found
 
 
 class OtherState(BadCheckpoint):
@@ -86,7 +103,7 @@ class CheckpointReader:
         pickle."""
         name, writer = (self._format.index_of(rank), rank) if self._format.indexes else (METADATA, 0)
         if self._last[0] != name:
-            self._last = (name, pickle.loads(self._content(name, writer)))
+            self._last = (name, _IndexUnpickler(io.BytesIO(self._content(name, writer))).load())
         return self._last[1]
 
     def indexes(self, ranks: Iterable[int]) -> Iterator[Metadata]:
