@@ -9,7 +9,7 @@ from tests.processes import ROOT
 from .jobs import ARGUMENTS, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
 
 pytestmark = pytest.mark.real_time
-RELEASE = "744ab23c"
+RELEASE = "9daca2d0"
 PACKAGES = ("fthsdp", "ftruntime", "emulator", "faultinject", "conformance")
 
 

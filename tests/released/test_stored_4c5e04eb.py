@@ -25,7 +25,7 @@ NOTES = {
 }
 
 
-@pytest.fixture(scope="module", params=["4c5e04eb", "744ab23c"])
+@pytest.fixture(scope="module", params=["4c5e04eb", "744ab23c", "9daca2d0"])
 def release(request):
     return request.param
 

@@ -35,7 +35,7 @@ from tests.released.test_stored_e153df53 import (
 )
 
 RELEASE = "5e69d88e"
-RELEASES = (RELEASE, "843abcd9", "4c5e04eb", "744ab23c")
+RELEASES = (RELEASE, "843abcd9", "4c5e04eb", "744ab23c", "9daca2d0")
 REPLICAS = RANKS = 2  # of the job "weighted"
 STORED_STEP = REPORTED[RELEASE]["weighted"]["step"]
 NOTES = {

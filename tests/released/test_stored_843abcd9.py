@@ -14,7 +14,7 @@ from tests.released.test_stored import forks_with_transformers
 from tests.released.test_stored_4eab3f2 import read_json
 from tests.released.test_stored_e153df53 import assert_contains, assert_continues, unpack, unpack_where_stored
 
-pytestmark = pytest.mark.parametrize("release", ["843abcd9", "4c5e04eb", "744ab23c"])
+pytestmark = pytest.mark.parametrize("release", ["843abcd9", "4c5e04eb", "744ab23c", "9daca2d0"])
 
 
 def test_the_count_of_epochs_and_the_record_of_begin_with_are_read_whole(tmp_path, release):
