@@ -12,6 +12,7 @@ from typing import Final
 
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.redaction import digested, masked
 from ftruntime.script_saves._names import PLACEHOLDERS, resume_arguments
 from ftruntime.script_saves._newest import files_at_risk, newest_checkpoint
 from ftruntime.script_saves._recorder import note_resumed
@@ -37,10 +38,10 @@ def checked_words(text: str) -> list[str]:
 
 
 def begin_launch(text: str, command: Sequence[str], folder: Path, has_run: bool) -> None:
-    """Note the script's ``command`` beside the records, and warn if they may not be of this training. A
-    launcher whose nodes run the script has no command. Raises OSError, and ConfigError if the script would
-    begin anew although the folder's job has run."""
-    records, line = folder / RECORDS, shlex.join(command)
+    """Note a digest of the script's ``command`` beside the records, and warn if they may not be of this
+    training. A launcher whose nodes run the script has no command. Raises OSError, and ConfigError if the
+    script would begin anew although the folder's job has run."""
+    records, line = folder / RECORDS, digested(shlex.join(command))
     if has_run and not records.exists() and not _has_option(command, text):
         raise ConfigError(
             f"the earlier launch in {folder} had no --resume, so its checkpoints are not known, and the "
@@ -51,9 +52,9 @@ def begin_launch(text: str, command: Sequence[str], folder: Path, has_run: bool)
     if not line:
         return
     noted = records / "command"
-    if noted.exists() and (earlier := os.fsdecode(noted.read_bytes())) != line:
+    if noted.exists() and digested(os.fsdecode(noted.read_bytes())) != line:
         say(
-            f"the command was `{earlier}` and is `{line}`, but --resume names the earlier one's checkpoints: "
+            "the command differs from that of the earlier launch, but --resume names that one's checkpoints: "
             "for a new experiment, give another --folder"
         )
     noted.write_bytes(os.fsencode(line))
@@ -79,7 +80,9 @@ def next_arguments(text: str, command: Sequence[str], folder: Path, script: Plai
     if newest is not None:
         script.has_saved(newest.since)
         arguments = resume_arguments(words, newest.file, newest.updates)
-        inform(f"the script resumes from its newest complete checkpoint, with {shlex.join(arguments)}")
+        inform(
+            f"the script resumes from its newest complete checkpoint, with {masked(shlex.join(arguments))}"
+        )
         return tuple(arguments)
     files = files_at_risk(records)
     if files and not _names_one(command, text, files):

@@ -502,6 +502,16 @@ def test_a_new_launch_ends_before_the_script_overwrites_what_it_does_not_load(tm
     assert checkpoint.read_bytes().startswith(saved) and starts(tmp_path) == [[0, 0]] * 2
 
 
+def test_a_launch_stores_and_prints_no_secret_of_its_arguments(tmp_path, capsys):
+    (tmp_path / "saves").mkdir()
+    (tmp_path / "saves/command").write_text("a.py --hf-token hf_First --lr 1")  # as 0.11 has stored it
+    begin_launch("-r {file}", ["a.py", "--hf-token", "hf_Renewed", "--lr", "1"], tmp_path, has_run=True)
+    assert capsys.readouterr().err == ""
+    begin_launch("-r {file}", ["a.py", "--hub", "hf_Third"], tmp_path, has_run=True)
+    said = capsys.readouterr().err
+    assert "--folder" in said and "hf_" not in said + (tmp_path / "saves/command").read_text()
+
+
 @pytest.mark.parametrize(
     ("earlier", "has_run", "said"),
     [("", False, ""), ("a.py --lr 1", True, ""), ("a.py --lr 2", True, "--folder")],

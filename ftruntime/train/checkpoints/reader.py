@@ -47,7 +47,7 @@ class _CommonProperties(TensorProperties):
     older ones refuse and no restore needs."""
 
     def __setstate__(self, state: Any) -> None:
-        super().__setstate__(state[:5])
+        super().__setstate__(state[:5])  # type: ignore[no-untyped-call]
         # An index may be stored again, and torch's tools must not need fthsdp to read it.
         self.__class__ = TensorProperties  # type: ignore[assignment]
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
+from collections.abc import Iterator
 from datetime import timedelta
 
 import torch
@@ -17,6 +19,7 @@ from .failure_report import final_refusals
 from .life_numbers import replica_store
 from .srun import adopt_ranks
 
+GLOO_INTERFACE = "GLOO_SOCKET_IFNAME"
 # The arguments of each call of ``replica_mesh``, by dimension names. A replica shrinks along the one with -1.
 requested_sizes: dict[tuple[str, ...], dict[str, int]] = {}
 
@@ -34,7 +37,8 @@ def replica_mesh(**dims: int) -> DeviceMesh:
         init_replica_group(device)
     shape = shape_of(dims, dist.get_world_size())
     requested_sizes[tuple(dims)] = dims
-    return init_device_mesh(device.type, shape, mesh_dim_names=tuple(dims) or None)
+    with loopback_on_one_host(dist.get_world_size()):
+        return init_device_mesh(device.type, shape, mesh_dim_names=tuple(dims) or None)
 
 
 def init_replica_group(device: torch.device, timeout: timedelta | None = None) -> None:
@@ -44,7 +48,24 @@ def init_replica_group(device: torch.device, timeout: timedelta | None = None) -
     """
     adopt_ranks()
     own, rank, ranks = replica_store() if "RANK" in os.environ else (dist.HashStore(), 0, 1)
-    dist.init_process_group(backend_of(device), store=own, rank=rank, world_size=ranks, timeout=timeout)
+    with loopback_on_one_host(ranks):
+        dist.init_process_group(backend_of(device), store=own, rank=rank, world_size=ranks, timeout=timeout)
+
+
+@contextlib.contextmanager
+def loopback_on_one_host(ranks: int) -> Iterator[None]:
+    """Let new gloo groups of a replica of so many ``ranks`` listen only on loopback, if they share a host.
+
+    The variable does not stay, because gloo may also connect this replica with those of other hosts.
+    """
+    if GLOO_INTERFACE in os.environ or str(ranks) not in ("1", os.environ.get("LOCAL_WORLD_SIZE")):
+        yield
+        return
+    os.environ[GLOO_INTERFACE] = "lo"
+    try:
+        yield
+    finally:
+        del os.environ[GLOO_INTERFACE]
 
 
 @final_refusals()
