@@ -8,6 +8,7 @@ import reprlib
 import weakref
 import zlib
 from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import cache, partial
 from typing import ClassVar
 
@@ -168,6 +169,10 @@ class RehearsedExecution(Execution):
         instead = f"not compared with a second reader, once such loaders had taken {LIMIT_S:g} s"
         left_out = partial(self.machine.substitute, "batches of further shards", instead)
         body.verify_fed = check = StreamCheck(feed, ranks, self.machine.warn, loaders, left_out)
+        closing = ExitStack()
+        closing.callback(feed.close)
+        closing.callback(check.close)
+        vars(feed)["close"] = closing.close
         # The audit asks twice, once the feed is open. Its own probe builds 16 loaders, however slow they are.
         vars(feed)["probe"] = cache(partial(self._first_batches, feed, check, loaders))
 

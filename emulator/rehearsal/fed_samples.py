@@ -80,6 +80,10 @@ class StreamCheck:
         """Return the hash of the first batch of ``shard``, whose reader then stays open for the check."""
         return self._read(shard, 0)
 
+    def close(self) -> None:
+        """Drop the readers. A loader may end its thread or process only then, and an exit waits for those."""
+        self._readers.clear()
+
     def _read(self, shard: int, number: int) -> str:
         reader = self._readers.pop(shard, None) or self._loaders.open(shard, number)
         self._readers = dict([*self._readers.items(), (shard, reader)][-MAX_READERS:])
