@@ -145,6 +145,7 @@ nav:
           - emulator/README.md
           - emulator/gpu/README.md
           - emulator/rehearsal/README.md
+          - emulator/scratch/README.md
           - emulator/timing/README.md
           - fthsdp/crashtest/README.md
           - fthsdp/validate/README.md

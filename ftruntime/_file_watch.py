@@ -63,9 +63,6 @@ class FileWatch(ABC):
             for path in named_in(command):
                 self._will_remove(path)
 
-    def _will_move(self, path: Path, target: Path) -> None:
-        return
-
     def _will_read(self, path: Path) -> None:
         return
 
@@ -107,8 +104,6 @@ class FileWatch(ABC):
         path = Path(os.fsdecode(target)).absolute()
         if event not in ("open", "os.truncate"):
             self._will_remove(path)
-            if event == "os.rename" and isinstance(arguments[0], str | bytes | os.PathLike):
-                self._will_move(Path(os.fsdecode(arguments[0])).absolute(), path)
         elif event == "os.truncate":
             self._will_write(path, is_new=False)
         elif not arguments[2] & (os.O_WRONLY | os.O_TRUNC):

@@ -13,10 +13,10 @@ INDEX: Final = "paths.txt"  # tells a user where each copy belongs
 
 
 class KeptFiles:
-    """Holds ``copies`` of files by their paths, in a hidden ``folder`` of ``home`` or the working folder."""
+    """Holds ``copies`` of files by their paths, in a hidden ``folder`` of the working folder."""
 
-    def __init__(self, home: Path | None = None) -> None:
-        self._home = home or Path.cwd()
+    def __init__(self) -> None:
+        self._home = Path.cwd()
         self.folder: Path | None = None
         self.copies: dict[Path, Path] = {}
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from benchmarks.comparison.real_bytes_run import RANK, Row, Run, running
 from benchmarks.pages import seconds_text
 from tests.checkpoints import s3
+from tests.gpu.users_files import written
 
 HEADINGS = ["MB/s", "event", "system", "time", "ratio to `dcp.load`", "states read", "states uploaded"]
 PAUSE_HEADINGS = ["system", "copies in a pause", "copies in a save", "the pause on a mock GPU"]
@@ -141,7 +142,7 @@ def rows(systems: Mapping[str, str], megabytes: int, rates: Sequence[int], torch
 def pause(name: str, python: str) -> Row:
     """Count the copies of a frozen base that leave a mock GPU."""
     with running(python) as run:
-        run.fthsdp("run", "--mock-gpu", "h100", "--", PAUSED, run.folder)
+        run.fthsdp("run", "--mock-gpu", "h100", "--folder=dry", "--", PAUSED, run.folder)
         assert run.statuses() == [0], run.diagnosis()
-        found = json.loads((run.folder / "0.json").read_text())
+        found = json.loads((written(run.folder / "dry", run.folder) / "0.json").read_text())
     return [name, f"{found['pause']:.2f}", f"{found['save']:.2f}", seconds_text(found["pause_s"])]

@@ -24,6 +24,7 @@ from faultinject._situations import Course
 from faultinject.live.injector import struck_file
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.redaction import masked_words
 
 BAD_INPUT: Final = 2  # exit status
 
@@ -128,7 +129,7 @@ class DryRun:
             raise ConfigError("".join(last))
         summary = json.loads(file.read_bytes()) if file.exists() else {}
         lines = [*(summary.get("problems") or last), dumps(schedule), f"output: {log}"]
-        lines.append(f"replay: fthsdp run {shlex.join(arguments)}")
+        lines.append(f"replay: fthsdp run {shlex.join(masked_words(arguments))}")
         outcome = Outcome(summary, "\n".join(lines) if status else "")
         was_struck = any(
             struck_file(file.parent, n, "anywhere").exists() for n in range(len(schedule.faults))

@@ -24,13 +24,15 @@ from ..gpu import management
 from ..gpu._build import build_backend
 from ..gpu.models import VISIBLE_DEVICES
 from ._orphans import child_pids
+from ._sandbox import Sandbox
 from .settings import SETTINGS_VARIABLE, Rehearsal
 
 SETTINGS = "rehearsal.pickle"
 
 
 class Children:
-    """Sets up the folder and variables that give child processes mock GPUs. Raises BuildError, OSError."""
+    """Sets up the folder and variables that give child processes mock GPUs, and the ``sandbox`` for ranks.
+    Raises BuildError and OSError."""
 
     def __init__(self, has_gpus: bool = True) -> None:
         if has_gpus:
@@ -39,6 +41,7 @@ class Children:
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
         self._earlier = child_pids()
         self._folder = folder = Path(tempfile.mkdtemp(prefix="fthsdp-mock-gpu-"))
+        self.sandbox = Sandbox(folder / "tmp")
         os.environ[SETTINGS_VARIABLE] = str(folder / SETTINGS)
         os.environ.update(hook_variables("emulator.rehearsal.rank"))
         if not has_gpus:
@@ -70,5 +73,6 @@ class Children:
                     os.waitpid(pid, 0)
                     continue
                 self._earlier.add(pid)
+        self.sandbox.close()
         del os.environ[HOOK]  # it needs the folder
         shutil.rmtree(self._folder, ignore_errors=True)

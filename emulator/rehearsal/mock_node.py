@@ -7,15 +7,12 @@ import os
 import signal
 import time
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Final
 
 from ftruntime.launch.ranks.forks import Forked
 from ftruntime.launch.ranks.processes import REAL_RANKS
-from ftruntime.observe import echo
 
-from ._earlier_weights import put_back
 from .children import Children
 from .hosts import check_memory, described
 from .launch import rank_environment, report_failure
@@ -37,7 +34,7 @@ class _NodeOrigin(ForkedOrigin):
         self._command = command
         self._gpus = gpus
         self._children = children
-        super().__init__(on_error=lambda text: report_failure(_folder_in(dict(os.environ)), text))
+        super().__init__(self._in_full_replica, _report_failure, sandbox=children.sandbox)
 
     def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Forked:
         if self.rehearsal is None:
@@ -49,13 +46,18 @@ class _NodeOrigin(ForkedOrigin):
                 ignore_connections()
                 os.environ[REAL_RANKS] = ",".join(map(str, job.real_ranks))  # for the node's messages
             self._children.describe(job)
+            self._children.sandbox.make(folder, self._command)
             self.rehearsal = job
         return super().start(command, variables, descriptor)
 
-    def adapt(self, environment: dict[str, str]) -> dict[str, str]:
+    def _in_full_replica(self, environment: dict[str, str]) -> dict[str, str]:
         folder = _folder_in(environment)  # read again, since another launcher may have taken this node over
         job = described(folder, self._gpus).rehearsal((), folder)
         return rank_environment(job, environment) if job.folded else environment
+
+
+def _report_failure(text: str) -> None:
+    report_failure(_folder_in(dict(os.environ)), text)
 
 
 def _folder_in(variables: dict[str, str]) -> Path:
@@ -72,8 +74,6 @@ def run_mock_node(gpus: str, command: tuple[str, ...], node: Main) -> int:
 def _serve(gpus: str, command: tuple[str, ...], children: Children, node: Main) -> int:
     with contextlib.closing(_NodeOrigin(gpus, command, children)) as origin:
         status = node()
-    for line in chain(*put_back(origin.rehearsal.folder)) if origin.rehearsal else ():
-        echo(f"dry run: {line}")
     if origin.rehearsal is not None and _starts_again(origin.rehearsal):
         os.kill(os.getpid(), signal.SIGKILL)  # ``keep_node`` replaces a killed node
     return status

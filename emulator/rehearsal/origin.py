@@ -22,6 +22,8 @@ from ftruntime.launch.ranks.processes import kill_all
 from ftruntime.launch.ranks.program import home_of
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
 
+from ._sandbox import Sandbox
+
 
 class ForkedOrigin:
     """A helper process that forks the launcher's fork servers. Create it before starting any thread.
@@ -29,6 +31,7 @@ class ForkedOrigin:
     adapt:     returns the environment of a rank, given the launcher's
     on_error:  is called in a rank with the description of an uncaught exception
     inherited: variables of the fork servers that belong to what this process has already imported
+    sandbox:   confines each fork server, and so the ranks
     """
 
     def __init__(
@@ -36,7 +39,9 @@ class ForkedOrigin:
         adapt: Callable[[dict[str, str]], dict[str, str]] = dict,
         on_error: Callable[[str], object] = lambda text: None,
         inherited: Mapping[str, str] = {},
+        sandbox: Sandbox | None = None,
     ) -> None:
+        self._sandbox = sandbox
         self._adapt = adapt
         self._inherited = inherited
         client = os.getpid()
@@ -46,7 +51,7 @@ class ForkedOrigin:
             status = 1
             try:
                 self._connection.close()
-                _become_warm_process(other, client)
+                _become_warm_process(other, client, sandbox)
                 status = exit_status(warm_server.main, on_error)
             except BaseException:
                 traceback.print_exc()
@@ -57,10 +62,14 @@ class ForkedOrigin:
         WarmRanks.origin = self
 
     def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Forked:
-        return request_fork(self._connection, Request(command, {**self._inherited, **variables}), descriptor)
+        scratch = self._sandbox and self._sandbox.scratch
+        request = Request((command, scratch), {**self._inherited, **variables})
+        return request_fork(self._connection, request, descriptor)
 
-    def adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        return self._adapt(environment)
+    def adapt(self, command: list[str], environment: dict[str, str]) -> tuple[list[str], dict[str, str]]:
+        return self._sandbox.scratch.relocated(command) if self._sandbox else command, self._adapt(
+            environment
+        )
 
     def close(self) -> None:
         WarmRanks.origin = None
@@ -69,19 +78,21 @@ class ForkedOrigin:
             kill_all([self._process])
 
 
-def _become_warm_process(connection: Connection, client: int) -> None:
+def _become_warm_process(connection: Connection, client: int, sandbox: Sandbox | None) -> None:
     """Serve fork requests from ``client``. Only the children return, ready to run ``warm_server.main``."""
     detach(client)
     WarmRanks.origin = None
     free_names()
     stderr = os.dup(2)
-    command, variables, _ = serve_forks(connection, client)
+    (command, scratch), variables, _ = serve_forks(connection, client)
     # The descriptor of a request arrives as standard error. Here it is the connection to the launcher.
     sys.argv[1:] = [str(os.dup(2))]
     os.dup2(stderr, 2)
     os.close(stderr)
     os.environ.clear()
     os.environ.update(variables)
+    if sandbox is not None:
+        sandbox.enter(scratch)
     sys.path.insert(0, str(home_of(command)))
 
 

@@ -20,7 +20,6 @@ from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines, 
 from emulator.gpu.models import model_name
 from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
-from emulator.rehearsal._earlier_weights import left_behind, put_back
 from emulator.rehearsal._load_bounds import measured_load
 from emulator.rehearsal._shared_gpus import shared_usages
 from emulator.rehearsal._situations import reach_of
@@ -34,12 +33,14 @@ from emulator.rehearsal.report import (
     Sizes,
     Stall,
     Stopped,
+    Substitute,
     Unexamined,
     read_reports,
     report,
     take_reports,
 )
 from emulator.rehearsal.settings import Rehearsal
+from emulator.scratch.setup import Notes, keep_written, read_notes
 from faultinject import kind_of
 from faultinject._situations import Recogniser, unmet_line
 from faultinject.run_faults import SAVE_POINTS
@@ -112,10 +113,13 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         raise
     finally:  # after Ctrl-C too
         rehearsal = launch.rehearsal
-        kept = put_back(rehearsal.folder)
+        notes = read_notes(rehearsal.folder)
+        written = keep_written(rehearsal.folder) if keep else None
         reports = take_reports(rehearsal.folder)
         reports += list(shared_usages(rehearsal, reports))
-        problems = [*kept.problems, *summary.problems(rehearsal, reports, failed=status != OK)]
+        reports += [Substitute("uploads", f"dropped: {some([*notes.dropped])}")] if notes.dropped else []
+        problems = [f"the script was not tested: {notes.refusal}"] if notes.refused else []
+        problems += summary.problems(rehearsal, reports, failed=status != OK)
         step = step_time.predict_step(rehearsal.folder, timing, keep)
         is_disturbed = step is None and any(usage.disturbed_steps for usage in usages_in(reports))
         trained = step is not None or (is_disturbed and any(usage.steps > 1 for usage in usages_in(reports)))
@@ -125,11 +129,14 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         details = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
         if rehearsal.replicas and (step is None or step.mostly_guessed):
             answer, details = [], [*answer, *details]
-        answer += [*summary.shard_lines(reports), *kept.notes, *left_behind()]
+        answer += [*summary.shard_lines(reports), *notes.lines]
+        answer += [f"The script's files are in {_short(written)}"] if written else []
         if load := measured_load(rehearsal):
             problems += load.problems()
             details += [load.headline(), *load.lines()]
-        result = Result(_outcome(status, reports, [*problems, *checked.problems]), time.monotonic() - began_s)
+        result = Result(
+            _outcome(status, reports, notes, [*problems, *checked.problems]), time.monotonic() - began_s
+        )
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
             passed = status == OK and not (problems or checked.problems) and checked.result is not None
             write_planning(rehearsal, reports, passed=passed, step=step)
@@ -150,13 +157,13 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
                     answer=answer,
                     details=details,
                 )
-        elif reports:
+        elif reports or notes.refused:
             lines = [*problems, "; ".join([f"GPU memory: {fit.verdict}", *fit.doubts]), *answer, *details]
             _conclude_program(rehearsal, reports, result, lines, keep)
         else:
             for line in problems:
                 click.echo(f"{PREFIX}{one_line(line)}", err=True)
-    if status and mock_error(reports):
+    if result.outcome == "NOT TESTED":
         status = NOT_TESTED
     problems += [*checked.problems, *checked.violations]
     status = status or (WRONG if problems else OK)
@@ -167,8 +174,8 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
     return status
 
 
-def _outcome(status: int, reports: Sequence[Report], problems: Sequence[str]) -> str:
-    if status and mock_error(reports):
+def _outcome(status: int, reports: Sequence[Report], notes: Notes, problems: Sequence[str]) -> str:
+    if notes.refused or (status and mock_error(reports)):
         return "NOT TESTED"
     if status and Stopped() in reports and not problems:
         return "STOPPED"

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import shutil
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -53,10 +51,11 @@ class CrashTestJob:
             raise ConfigError(
                 "--allow would match everything: give a line of the report, or a part of a name"
             )
-        if self.folder.resolve().is_relative_to("/dev"):
-            raise ConfigError(
-                f"a job may write to /dev, so {self.folder} cannot be protected: test a copy elsewhere"
-            )
+
+    @property
+    def has_own_bucket(self) -> bool:
+        """Whether its launcher saves to an object store of the test's, so that uploads are not dropped."""
+        return self.renew_keys is not None
 
     def _check(self, command: Sequence[str]) -> None:
         options = launch_options(command)
@@ -72,11 +71,6 @@ class CrashTestJob:
         if is_torch_old() and (program := program or program_under_torchrun(command)):
             if imports_fthsdp(program if program[0] == "-m" else [str(self.folder / program[0])]):
                 require_torch("a script that imports fthsdp")
-
-    def relocated(self, command: Sequence[str], work: Path) -> list[str]:
-        """Return the command with paths into the user's folder changed to paths into ``work``."""
-        inside = re.compile(f"(^|=){re.escape(str(self.folder))}(?=/|$)")
-        return [word if word == sys.executable else inside.sub(rf"\g<1>{work}", word) for word in command]
 
 
 def words(text: str | Sequence[str]) -> tuple[str, ...]:

@@ -39,7 +39,7 @@ from .checkpoints import exported_weights, exports, has_content, saves_optimizer
 from .compare import Comparison, scheduled_rate_differs
 from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway, describe
 from .history import History, Step, Whole, history_of
-from .records import AWAITED_STEPS, Ended, FailedTrial, Raced, Refused, Saved, Struck, Update, Wrote
+from .records import AWAITED_STEPS, Ended, FailedTrial, Raced, Saved, Struck, Update, Wrote
 from .restores import Restores, overwritten_values, replicas_differ
 from .run import Run
 from .sums import wrong_sums
@@ -85,10 +85,9 @@ class Verdict:
 
 def last_error(run: Run) -> str:
     """Return the most telling line of the last submission's output."""
-    refused = [record.path for record in run.records if isinstance(record, Refused)]
+    if run.notes.refused:
+        return run.notes.refusal
     tail = run.output.read_bytes()[-(1 << 18) :].decode(errors="replace").rpartition("--- submission")[2]
-    if path := next((path for path in refused if path in tail), ""):
-        return f"it writes to {path}, outside the scratch folder; give it a relative path"
     lines = [PREFIX.sub("", line).strip() for line in tail.splitlines()[1:] if line.strip()]
     errors = [found[1] for line in lines if (found := ERROR_LINE.match(line))]
     own = [error for error in errors if "ChildFailedError" not in error]  # torchrun's says nothing

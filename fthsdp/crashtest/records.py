@@ -23,8 +23,6 @@ REPAIRED: Final = "repaired"  # this one appears when the operator has removed w
 RETURNED: Final = "returned"  # a replica touches this one when it has started
 AWAITED_STEPS: Final = 8  # that a Trainer slows down while a replica is away
 SKETCH: Final = 8  # numbers in the sketch of a tensor
-HOME: Final = "home"  # the job's home folder, which looks like the user's
-LIBRARY_CACHES: Final = ("huggingface", "torch", "fthsdp")  # in the folder of caches, these are the real ones
 RESTORED: Final = "restore.done"  # the point at which a job has loaded its checkpoint
 SAVING: Final = "checkpoint.save"  # the point before each file operation of a save
 SAVED: Final = "checkpoint.saved"
@@ -39,7 +37,6 @@ class ProbeSettings:
 
     folder:     the run's folder; it holds the log, and a marker for each fault that has struck
     work:       the scratch copy of the user's folder, in which the job runs
-    writable:   folders in which the job may change files
     faults:     the faults to inject, as they are written in a schedule
     steps:      the number of steps after which the job is stopped
     aligned:    read data in order and seed from its content, so that two different scripts can be compared
@@ -54,7 +51,6 @@ class ProbeSettings:
 
     folder: str
     work: str
-    writable: tuple[str, ...]
     submission: int
     faults: tuple[Any, ...]
     steps: int
@@ -312,13 +308,6 @@ class Struck(Record):
     fault: int
     point: str
     step: int
-
-
-@dataclass(kw_only=True)
-class Refused(Record):
-    """The job has tried to change a file outside the scratch folder."""
-
-    path: str
 
 
 @dataclass(kw_only=True)

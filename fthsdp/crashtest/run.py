@@ -8,6 +8,8 @@ from pathlib import Path
 from types import UnionType
 from typing import Final
 
+from emulator.scratch.setup import Notes
+
 from .log import TestFault
 from .records import Record
 
@@ -58,6 +60,7 @@ class Run:
     faults: tuple[TestFault, ...]
     submissions: list[Submission] = field(default_factory=list)
     records: list[Record] = field(default_factory=list)
+    notes: Notes = field(default_factory=Notes)
     last_checkpoint: int = 0  # the step of the newest one that a launched job has left in its folder
     idle: frozenset[int] = (
         frozenset()

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
+from emulator.scratch import setup
 from faultinject import kind_of
 from faultinject import vocabulary as v
 from faultinject.live.injector import acted_file, struck_file
@@ -46,14 +47,15 @@ from .log import TestFault, read_records
 from .operator import Operator
 from .records import ENOUGH, HOLD, LOG, READ_FAILED, SETTINGS_VARIABLE, ProbeSettings, Update
 from .run import Run, Submission
-from .scratch import mirror, mirror_home, writable_folders
 from .servers import Servers, Started
 
 POLL_S: Final = 0.02
 REPAIR_S: Final = 1.5  # from a Trainer's first failed read of a damaged checkpoint to its repair
 UNNOTICED_S: Final = 15.0  # from the start of a job that does not try to read it
-KEPT_VARIABLES: Final = ("FTHSDP_SUMS", "FTHSDP_HANG_SECONDS", "FTHSDP_NOTICE_SECONDS", "FTHSDP_PRELOAD")
-DEFAULT_VARIABLES: Final = {"OMP_NUM_THREADS": "1", "WANDB_MODE": "disabled", "GLOO_SOCKET_IFNAME": "lo"}
+KEPT_VARIABLES: Final = [
+    f"FTHSDP_{name}" for name in "SUMS HANG_SECONDS NOTICE_SECONDS PRELOAD CACHE".split()
+]
+DEFAULT_VARIABLES: Final = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 # The onset of these kinds is their effect. Any other fault counts only if it has left its ``acted_file``.
 ACT_AT_ONSET: Final = (
     *"crash pause job_killed all_replicas_crash launcher_killed launcher_down notice evaluation".split(),
@@ -95,18 +97,19 @@ class Scheduler:
         self._is_first_baseline = not (faults or seed)
         self._saves_optimizer = saves_optimizer
         self._run = Run(folder, tuple(faults))
-        self._work = folder / "files" / (job.folder.name or "root")
+        self._scratch = setup.plan(folder, job.folder, folder / "tmp")._replace(
+            keeps_uploads=job.has_own_bucket
+        )
+        self._work = self._scratch.work
         self._settings = ProbeSettings(
             folder=str(folder),
             work=str(self._work),
-            writable=writable_folders(folder, job.folder),
             submission=0,
             faults=self._run.faults,
             steps=job.steps,
             mock_gpu=job.mock_gpu,
             **probes,
         )
-        self._home: dict[str, str] = {}
         self._launched = submission.launch_arguments(job.command) is not None
         self._job_folder = folder / "job"
         self._more_options: list[str] = []
@@ -121,9 +124,7 @@ class Scheduler:
     def run(self) -> Run:
         """Resubmit the job until it succeeds, stalls, or fails twice in a row without an injected fault."""
         run = self._run
-        mirror(self._job.folder, self._work)
-        self._home = mirror_home(run.folder)
-        (run.folder / "tmp").mkdir()
+        setup.make(self._scratch, self._job.command)
         (run.folder / LOG).touch()
         struck_file(run.folder, 0).parent.mkdir()
         with contextlib.closing(self._operator):
@@ -152,6 +153,7 @@ class Scheduler:
             self._submit(present)
             run.submissions.append(present)
             run.records = read_records(run.folder)
+            run.notes = setup.read_notes(run.folder)
             finished = present.status == 0 and not (present.has(v.Notice) or present.stopped)
             unexplained = [not (each.struck or each.damaged) for each in run.submissions[-2:]]
             if finished or present.cut or present.stalled or all(unexplained):
@@ -252,7 +254,7 @@ class Scheduler:
         if variables and launcher is None and self._is_first_baseline:
             launcher = submission.run_as_shipped  # too slow for every case, since it imports torch anew
         request = Fork(
-            main=partial(submission.supervise, command, launcher, self._settings.writable),
+            main=partial(submission.supervise, command, launcher, self._scratch),
             environment=self._environment() | variables | {"PYTHONHASHSEED": hash_seed},
             folder=str(self._work),
             path=self._servers.path,
@@ -265,7 +267,7 @@ class Scheduler:
             return Started(server, request, file.fileno())
 
     def _command(self) -> list[str]:
-        command = self._job.relocated(self._job.command, self._work) + self._resume_arguments()
+        command = self._scratch.relocated(self._job.command) + self._resume_arguments()
         if not self._launched:
             return command
         own = ["--folder", str(self._job_folder), *self._more_options]
@@ -300,10 +302,8 @@ class Scheduler:
             **own,
             **kept,
             **hook_variables(submission.PROBE),
-            **self._home,
+            **setup.variables(self._scratch, own),
             "FTHSDP_TOKEN": secrets.token_hex(16),
-            "PWD": str(self._work),
-            "TMPDIR": str(self._run.folder / "tmp"),
             "TORCHDYNAMO_DISABLE": "1",  # torch.compile would trace the probe
         }
 

@@ -16,10 +16,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from emulator.scratch.folder import MIRROR
 from faultinject import kind_of
 from faultinject._confirmation import confirmed
 from faultinject.check import check_fault
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.redaction import masked, masked_words
+from ftruntime.script_saves._names import CHECKPOINT
 
 from ._chart import chart_of
 from ._situations import course_of, met_in
@@ -39,6 +42,7 @@ from .records import (
     Struck,
     Update,
     WarmedUp,
+    Wrote,
     weights_digest,
 )
 from .report import FailedCase, Report, Result
@@ -55,7 +59,7 @@ KILLS: Final = ("job_killed", "crash", "launcher_killed")  # which are all the s
 
 
 class NotTested(ConfigError):
-    """The test's own code has failed in the job's process."""
+    """The test's own code has failed in the job's process, or the job writes outside its scratch folder."""
 
 
 class CaseOutcome(NamedTuple):
@@ -197,7 +201,7 @@ class CrashTest:
         alone = any(isinstance(record, Configured) and not record.launched for record in first.records)
         if alone and self.job.launcher is None:
             self.job = dataclasses.replace(self.job, command=_launched(self.job.command))
-            self._say(f"the script has a Trainer, so the job is: {shlex.join(self.job.command)}")
+            self._say(f"the script has a Trainer, so the job is: {_shown(self.job.command)}")
             first = self._execute_undisturbed(self.job)
         if not has_regular_groups(first.records):
             self._probes["grouped"] = False
@@ -218,7 +222,7 @@ class CrashTest:
         self._probes["last_step"] = 0 if cut else len(steps)
         if findings := self.judge_run(self._undisturbed[-1]).findings:
             if own := _own_error(self._undisturbed[-1]):
-                raise NotTested(f"{shlex.join(self.job.command)} was {own}")
+                raise NotTested(f"{_shown(self.job.command)} was {own}")
             remedy = (
                 "make it repeatable: seed its own generators, sort sets and file lists, or give --tolerance"
             )
@@ -248,6 +252,9 @@ class CrashTest:
     def _execute_undisturbed(self, job: CrashTestJob, **settings: Any) -> Run:
         run = self.execute(job, **settings)
         self.report.left_out |= _left_out(run)
+        self.report.notes += [line for line in run.notes.lines if line not in self.report.notes]
+        if outside := run.notes.refusal or _saves_remotely(run):
+            raise NotTested(f"{_shown(job.command)} was not tested: {outside}")
         why = why_unfinished(run)
         history = history_of(run.records)
         if not why and history.trainer is None and len(history.steps) < len(history.all_steps):
@@ -257,10 +264,10 @@ class CrashTest:
             if read := next((Path(each.path) for each in run.records[::-1] if isinstance(each, Read)), None):
                 why = f"it reads {read.name} and trains no step: move the checkpoints of an earlier run away"
         if why and (own := _own_error(run)):
-            raise NotTested(f"{shlex.join(job.command)} was {own}")
+            raise NotTested(f"{_shown(job.command)} was {own}")
         if why:
             self._fail("no fault", [Finding(Aspect.END, None, why)], run)
-            raise ConfigError(f"{shlex.join(job.command)} cannot be tested: {why} (output: {run.output})")
+            raise ConfigError(f"{_shown(job.command)} cannot be tested: {why} (output: {run.output})")
         return run
 
     def _compare_with_reference(self) -> None:
@@ -455,8 +462,8 @@ class CrashTest:
         options = {
             "--faults": case and as_json(case),
             "--cases": not case and "0",
-            "--resume": job.resume,
-            "--reference": not case and shlex.join(job.reference),
+            "--resume": masked(job.resume),
+            "--reference": not case and _shown(job.reference),
             "--steps": job.steps != STEPS and str(job.steps),
             "--tolerance": job.tolerance is not None and str(job.tolerance),
             "--patience": job.patience_s != PATIENCE_S and f"{job.patience_s:g}",
@@ -465,7 +472,23 @@ class CrashTest:
         given = [f"{name}={shlex.quote(str(value))}" for name, value in options.items() if value]
         given += [f"--allow={shlex.quote(pattern)}" for pattern in job.allow]
         there = "" if job.folder == Path.cwd() else f"cd {shlex.quote(str(job.folder))} && "
-        return f"{there}fthsdp crashtest {' '.join(given)} -- {shlex.join(job.command)}"
+        return f"{there}fthsdp crashtest {' '.join(given)} -- {_shown(job.command)}"
+
+
+def _shown(command: Sequence[str]) -> str:
+    return shlex.join(masked_words(command))
+
+
+def _saves_remotely(run: Run) -> str:
+    """Return why a job cannot be tested whose only checkpoints are uploads, which are dropped, or ""."""
+    mirror = run.folder / MIRROR
+    has_files = any(
+        isinstance(each, Wrote) and Path(each.path).is_relative_to(mirror) for each in run.records
+    )
+    uploads = [target for target in run.notes.dropped if CHECKPOINT.search(target)]
+    if not uploads or has_files or run.last_checkpoint:
+        return ""
+    return f"it saves to {uploads[0]}, and uploads are dropped; give it a relative path"
 
 
 def _left_out(run: Run) -> set[str]:

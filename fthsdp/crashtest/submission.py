@@ -23,6 +23,9 @@ from typing import Final, NoReturn, TypeAlias
 import psutil
 
 from emulator.rehearsal.origin import ForkedOrigin, exit_status
+from emulator.scratch.folder import Scratch
+from emulator.scratch.guard import Guard
+from emulator.scratch.setup import HOOKS
 from ftruntime.compat.torch_version import is_torch_old
 from ftruntime.launch.hook import call_hook, free_names, private_names
 from ftruntime.launch.ranks.forks import PR_SET_CHILD_SUBREAPER
@@ -31,7 +34,6 @@ from ftruntime.launch.ranks.program import LibraryImports, library_of, run_main
 from ftruntime.launch.ranks.warm_generators import noting_generators
 from ftruntime.launch.ranks.warm_server import RANK_VARIABLES, variables_read
 
-from .scratch import confine
 from .torchrun import ranks_program, run_torchrun, torchrun_arguments
 
 Launcher: TypeAlias = Callable[[list[str]], int]  # runs fthsdp launch with these arguments
@@ -74,6 +76,7 @@ def program_under_torchrun(command: Sequence[str]) -> tuple[str, ...]:
 @functools.cache
 def import_libraries(folder: str, program: tuple[str, ...]) -> None:
     """Preload in the fork server the probe, and the large libraries that ``program`` imports at its top."""
+    private_names().load(HOOKS).adapt_libraries()
     private_names().load(PROBE)
     if not is_torch_old():
         private_names().load("fthsdp.crashtest.probe.trainer")
@@ -87,18 +90,20 @@ def import_libraries(folder: str, program: tuple[str, ...]) -> None:
 
 
 def supervise(
-    command: Sequence[str], launcher: Launcher | None, writable: Sequence[str], descriptor: int
+    command: Sequence[str], launcher: Launcher | None, scratch: Scratch, descriptor: int
 ) -> NoReturn:
-    """Run the command as a child, kill what it leaves behind, and exit with its status.
+    """Run the command as a child in ``scratch``, kill what it leaves behind, and exit with its status.
 
     The child's process id is written to ``descriptor``.
     """
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
     tempfile.tempdir = None  # the server has chosen one already
+    guard = Guard()
     if (child := os.fork()) == 0:
         os.close(descriptor)
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        confine(writable)
+        guard.confine(scratch)
+        private_names().load(HOOKS).enter()
         os._exit(_run(command, launcher))
     # The job is in a session of its own, so it would outlive a test that is killed.
     signal.signal(signal.SIGHUP, lambda *_: kill_descendants(os.getpid()))

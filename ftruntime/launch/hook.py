@@ -5,7 +5,9 @@
     prepare()       once in a warm process before it forks, and once in each newly started interpreter
     enter(is_fork)  after ``prepare``, in each forked process and in each newly started interpreter
 
-The module is loaded under a private name (``site/_fthsdp.py``), so it cannot shadow a module of the script.
+``FTHSDP_EARLY_HOOK`` names a second module, whose ``enter()`` each new interpreter calls at once, also if it
+never imports torch. Both are loaded under private names (``site/_fthsdp.py``), so they cannot shadow a module
+of the script.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 HOOK: Final = "FTHSDP_HOOK"
+EARLY_HOOK: Final = "FTHSDP_EARLY_HOOK"
 SITE: Final = Path(__file__).with_name("site")
 
 

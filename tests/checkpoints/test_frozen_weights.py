@@ -20,6 +20,7 @@ from ftruntime.driver.device.rank_state import Uncommitted
 from ftruntime.train.checkpoints import dcp_storage
 from ftruntime.train.checkpoints.reader import CheckpointReader
 from ftruntime.train.state import frozen_state
+from tests.gpu.users_files import written
 from tests.processes import Processes
 
 from .frozen import FrozenJob, adapted, disk_bytes
@@ -190,11 +191,12 @@ def test_frozen_weights_stay_on_a_gpu_and_one_changed_element_is_found(tmp_path,
             ranks,
             "--compute-mib",
             16,
+            "--folder=dry",
             "--",
             script,
             tmp_path,
         )
         assert job.statuses() == [0], job.output
-    found = json.loads((tmp_path / "0.json").read_text())
+    found = json.loads((written(tmp_path / "dry", tmp_path) / "0.json").read_text())
     assert 0 < found["save"] < found["pause"] < 0.1
     assert "0.3.weight" in found["refusal"] and found["is_restored"]

@@ -144,7 +144,6 @@ def test_sweep_kills_at_each_file_operation_of_a_save_and_of_the_end(tested, mon
 def test_checkpoints_in_the_users_cache_stay_as_they_are(tested, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
-    monkeypatch.setattr("fthsdp.crashtest.scratch.CACHE_ENTRIES", 0)
     (folder := tmp_path / ".cache/habits/checkpoints").mkdir(parents=True)
     for name in ("new.pt", "step-4.pt"):
         (folder / name).write_text("mine")

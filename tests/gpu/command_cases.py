@@ -26,14 +26,15 @@ from fthsdp.validate.job_file import read_job
 from fthsdp.validate.sizes import sizes
 
 from .cases import run_cases
+from .users_files import written
 
 HERE = Path(__file__).parent
 EXAMPLE = HERE.parents[1] / "examples/rehearse.py"
 
 
-def rehearse(options, status, *patterns, faults=()):
+def rehearse(options, status, *patterns, faults=(), cwd=None):
     """In a new working directory. The output, with the job's log and report, must match all ``patterns``."""
-    os.chdir(tempfile.mkdtemp(dir=root))
+    os.chdir(cwd or tempfile.mkdtemp(dir=root))
     Path("faults.json").write_text(json.dumps({"schema": 1, "faults": list(faults)}))
 
     if not re.search("--(folder|replicas|vary) ", options.partition("-- ")[0]):
@@ -247,7 +248,8 @@ def case_a_start_names_its_phases_and_a_restart_builds_one_extra_loader():
         f"--replicas 3 --ranks 8 --fold --faults faults.json --folder job -- {HERE}/slow_start_program.py"
     )
     rehearse(options, 0, "24 of 24 shards was read", faults=[fault])
-    restart = [line[4:] for line in Path("seen").read_text().splitlines() if line.startswith("1.1 ")]
+    seen = (written("job", ".") / "seen").read_text()
+    restart = [line[4:] for line in seen.splitlines() if line.startswith("1.1 ")]
     assert set(restart) == {"SCRIPT", "IMPORTS", "reaped", "loader", "DATA", "WARM_UP"}, restart
     assert restart.count("loader") == 3, "shard 0, its own shard, and that once more for the check"
     rehearse(f"{options} reshuffled", 1, "different content as the first batch of shard 8", faults=[fault])
@@ -296,10 +298,13 @@ def case_a_job_with_replicas_counts_the_ranks_without_the_script_on_gpu_0():
         assert json.loads(Path("job/planning.json").read_text())["peak_bytes"] > 8 * GIB + 7 * CONTEXT_BYTES
 
 
+def saved_on_gpu_0():
+    sharing("--fold", after="torch.save(torch.ones(8, device='cuda:0'), 'saved.pt')")
+    return (written("reported", ".") / "saved.pt").absolute()
+
+
 def case_a_load_without_map_location_is_named():
-    save = "torch.save(torch.ones(8, device='cuda:0'), f'{os.path.dirname(__file__)}/saved.pt')"
-    sharing("--fold", after=save)
-    load = f"torch.load('{root}/saved.pt'{{}})"
+    load = f"torch.load('{saved_on_gpu_0()}'{{}})"
     for options in ("", "--fold"):
         assert re.search(
             "GPU 0 .*sharing.py:6 .*map_location", sharing(options, after=load.format(""))["answer"]
@@ -309,8 +314,7 @@ def case_a_load_without_map_location_is_named():
 
 
 def case_a_load_into_cached_memory_is_named():
-    sharing("--fold", after=f"torch.save(torch.ones(8, device='cuda:0'), '{root}/cached.pt')")
-    load = f"torch.ones(8, device=local); torch.load('{root}/cached.pt')"
+    load = f"torch.ones(8, device=local); torch.load('{saved_on_gpu_0()}')"
     assert re.search("GPU 0 .*sharing.py:6 .*map_location", sharing("--fold", after=load)["answer"])
 
 
@@ -334,9 +338,9 @@ def case_memory_that_guests_release_before_the_training_is_not_added_to_its_peak
 
 def case_spawned_ranks_share_a_gpu_and_programs_that_follow_each_other_do_not():
     Path(root, "spawns.py").write_text(
-        "import torch, torch.distributed as dist\n"
+        "import os, torch, torch.distributed as dist\n"
         "def main(rank):\n"
-        "    dist.init_process_group('gloo', 'file://' + __file__ + '.store', rank=rank, world_size=2)\n"
+        "    dist.init_process_group('gloo', f'file://{os.getcwd()}/store', rank=rank, world_size=2)\n"
         "    torch.empty(12 << 30, dtype=torch.uint8, device='cuda')\n"
         "    dist.barrier()\n"
         "if __name__ == '__main__':\n"
@@ -554,13 +558,14 @@ def case_a_model_that_is_larger_than_the_disk_is_saved():
 
 def case_saves_leave_the_users_checkpoints_alone():
     for options in ("--ranks 8 --fold", "--replicas 1"):
-        folder = Path(tempfile.mkdtemp(dir=root))
+        folder = Path(tempfile.mkdtemp(dir=root), "out")
         trained = folder / "step-9/.metadata"
-        trained.parent.mkdir()
+        trained.parent.mkdir(parents=True)
         trained.write_text("trained")
-        rehearse(f"{options} -- {HERE / 'saving_program.py'} {folder}", 0, "substituted: dcp.save")
+        options = f"{options} --folder job -- {HERE / 'saving_program.py'} {folder}"
+        rehearse(options, 0, "substituted: dcp.save", cwd=folder.parent)
         assert sorted(folder.rglob("*")) == [trained.parent, trained] and trained.read_text() == "trained"
-        assert not list(Path().glob("checkpoints*")) and Path("b/config.json").exists()
+        assert not list(Path().glob("checkpoints*")) and (written("job", ".") / "b/config.json").exists()
 
 
 def case_a_trainer_runs_folded_without_a_launcher():

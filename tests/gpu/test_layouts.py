@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.gpu.users_files import written
 from tests.processes import Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.newest]
@@ -25,6 +26,10 @@ def test_a_layout_trains_like_the_plain_loop(tmp_path, size, layouts):
     program = [Path(__file__).with_name("layout_program.py"), *layouts.split()]
     with Processes(tmp_path) as job:
         job.patience_s *= 3  # CPUs do the arithmetic of four GPUs
-        job.fthsdp("run", "--mock-gpu=h100:4", "--order-seed=1", *size.split(), "--", *program)
+        job.fthsdp(
+            "run", "--mock-gpu=h100:4", "--order-seed=1", *size.split(), "--folder=dry", "--", *program
+        )
         assert job.statuses() == [0], job.diagnosis()
-    assert {file.stem for file in tmp_path.glob("*.compared")} == set(layouts.split())
+    assert {file.stem for file in written(tmp_path / "dry", tmp_path).glob("*.compared")} == set(
+        layouts.split()
+    )

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.gpu.users_files import written
 from tests.processes import Processes
 
 from . import drawn_habits
@@ -16,7 +17,7 @@ from .drawn_habits import STEPS, SURPRISES
 pytestmark = [pytest.mark.slow, pytest.mark.forks]
 SCRIPT = drawn_habits.__file__
 TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
-MOCK = ["-m", "fthsdp", "run", "--mock-gpu=h100:2", "--order-seed=1"]
+MOCK = ["-m", "fthsdp", "run", "--mock-gpu=h100:2", "--order-seed=1", "--folder=dry"]
 
 
 def counts_of(folder, *command):
@@ -24,6 +25,8 @@ def counts_of(folder, *command):
     with Processes(folder) as job:
         job.start(sys.executable, *command)
         assert job.statuses() == [0], job.diagnosis()
+    if "--folder=dry" in command:
+        folder = written(folder / "dry", folder)
     return {row["name"]: row for row in map(json.loads, (folder / "counts.jsonl").read_text().splitlines())}
 
 

@@ -1,4 +1,4 @@
-"""Observes the files that a job reads and writes, injects faults of the disk, and protects the user's files.
+"""Observes the files that a job reads and writes, and injects faults of the disk.
 
 Python's audit events report what Python code does. ``torch.save`` and safetensors open their files in native
 code, so they are wrapped.
@@ -25,10 +25,9 @@ from ftruntime.after_import import when_imported
 from ftruntime.script_saves._names import CHECKPOINT, LOG_FILE
 from ftruntime.script_saves._names import has_optimizer as _has_optimizer
 
-from ..records import HOME, LIBRARY_CACHES, SAVED, SAVING, Exported, Read, Refused, Wrote
+from ..records import SAVED, SAVING, Exported, Read, Wrote
 from .copies import is_readable
 from .injector import Injector
-from .links import make_private
 from .own_errors import guarded
 from .recorder import Recorder
 from .saving import Saves
@@ -38,7 +37,7 @@ from .training import TrainingProbe, wrap
 WEIGHT_SUFFIXES: Final = ("pt", "pth", "safetensors")
 PACKED_TYPES: Final = (torch.int8, torch.uint8, torch.int32)  # in which quantised weights are stored
 EXPORT: Final = re.compile(r"\.(onnx|gguf|pt2)$|(model|weight|final|export).*\.(bin|np[yz]|pkl)$")
-LIBRARY_CACHE: Final = re.compile(rf"/{HOME}/(\.triton|\.cache/({'|'.join(LIBRARY_CACHES)}))/")
+LIBRARY_CACHE: Final = re.compile(r"/(\.triton|\.cache/(huggingface|torch|fthsdp))/")
 REMOVALS: Final = ("os.remove", "os.rmdir", "shutil.rmtree")
 LINKS: Final = ("os.symlink", "os.link")
 EVENTS: Final = frozenset(("open", "os.rename", "os.mkdir", *LINKS, *REMOVALS))
@@ -55,6 +54,7 @@ class FileProbe:
         self._training = training
         self._saves = Saves(recorder, training)
         self._busy = threading.local()
+        self._home = Path.home()  # the scratch folder's
 
     def install(self) -> None:
         """Hook into Python's file operations, and into those of torch and safetensors."""
@@ -115,9 +115,6 @@ class FileProbe:
         self._recorder.write(record)
 
     def _saving(self, path: Path, truncates: bool, has_optimizer: bool) -> None:
-        self._prepare(path, with_content=True)
-        if not (path.resolve().is_relative_to(self._recorder.folder) or path.is_char_device()):
-            self._refuse(path)
         self._change(path, "write", is_checkpoint=True, truncates=truncates, has_optimizer=has_optimizer)
 
     def _saved(self) -> None:
@@ -152,7 +149,6 @@ class FileProbe:
         if event == "open" and os.path.isdir(path):
             return  # ``tempfile`` opens its folder, with an opener that makes the file.
         if event == "open" and args[2] & WRITING:
-            self._prepare(path, with_content=True)
             self._change(path, "write", self._is_checkpoint(path), truncates=bool(args[2] & os.O_TRUNC))
             if self._is_named_like_weights(path):
                 self._export(path, None)
@@ -160,16 +156,12 @@ class FileProbe:
             if self._is_checkpoint(path) and path.is_file():
                 self._reading(path)
         elif event == "os.rename" and (target := _absolute(args[1])) is not None:
-            self._prepare(path)
-            self._prepare(target)
             moves_checkpoint = any(file.is_relative_to(path) for file in self._saves.paths.copy())
             # This comes first, so that weights which another process recorded for ``path`` replace it.
             if not moves_checkpoint and self._is_named_like_weights(target):
                 self._export(target, None)
             self._change(target, "rename to", moves_checkpoint or self._is_checkpoint(target), source=path)
         elif path.exists() == (event in REMOVALS):
-            self._prepare(path / "entry" if event == "shutil.rmtree" else path)  # it refuses a link
-            self._protect(path)
             self._change(path, "remove" if event in REMOVALS else "create", is_checkpoint=False)
 
     def _name_in_job(self, path: Path) -> str:
@@ -177,7 +169,7 @@ class FileProbe:
         if folder := os.environ.get("FTHSDP_CHECKPOINTS"):
             roots = [Path(folder)]
         else:
-            roots = [Path(self._recorder.settings.work), self._recorder.folder / HOME]
+            roots = [Path(self._recorder.settings.work), self._home]
         inside = (str(path.relative_to(root)) for root in roots if path.is_relative_to(root))
         is_own = "__pycache__" not in path.parts and not LIBRARY_CACHE.search(str(path))
         return next(inside, "") if is_own else ""
@@ -236,32 +228,6 @@ class FileProbe:
             self._saves.record_file(path, source, has_optimizer)
         for fault in self._injector.active("disk_slow"):
             time.sleep(fault.seconds)
-
-    def _is_writable(self, path: Path) -> bool:
-        return any(path.is_relative_to(folder) for folder in self._recorder.settings.writable)
-
-    def _prepare(self, path: Path, with_content: bool = False) -> None:
-        """Protect the user's files before the job changes ``path``, by replacing symlinks with private
-        copies. Raises PermissionError if the job may not write there."""
-        if "__pycache__" not in path.parts:
-            make_private(path, self._recorder.folder, self._is_writable, with_content)
-        if not self._is_writable(path.parent.resolve() / path.name):
-            self._refuse(path)
-        self._protect(path)
-
-    def _protect(self, path: Path) -> None:
-        """Raise PermissionError if ``path`` is a checkpoint of the user's, or a folder that holds one."""
-        real = path.parent.resolve() / path.name
-        # A library's cache is the user's real one. It may grow, but a checkpoint in it may be precious.
-        if not real.is_relative_to(self._recorder.folder) and real.exists():
-            names = (each.name for each in (real, *real.rglob("*")))
-            if any(CHECKPOINT.search(name) and not LOG_FILE.search(name) for name in names):
-                self._refuse(path)
-
-    def _refuse(self, path: Path) -> None:
-        if "__pycache__" not in path.parts:
-            self._recorder.write(Refused(path=str(path)))
-        raise PermissionError(errno.EACCES, "outside the crash test's scratch folder", str(path))
 
 
 def _matrices(content: Any) -> list[torch.Tensor] | None:

@@ -40,14 +40,14 @@ LATER: Final = ("import torch._dynamo", "import torch.utils.serialization", "imp
 
 
 class Origin(Protocol):
-    """Starts fork servers from a process that has imported torch, to speed up a test's many short jobs."""
+    """Starts fork servers from a process that has imported torch, to speed up a test's many short jobs. It
+    may confine them, so each rank must come from one."""
 
     def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Process:
         """Start a process that runs ``warm_server.main`` for the client at ``descriptor``. Raises OSError."""
 
-    def adapt(self, environment: dict[str, str]) -> dict[str, str]:
-        """Return a rank's ``environment``, adjusted as needed for the fork servers that this object
-        starts."""
+    def adapt(self, command: list[str], environment: dict[str, str]) -> tuple[list[str], dict[str, str]]:
+        """Return a rank's ``command`` and ``environment``, adjusted for this object's fork servers."""
 
 
 class WarmRanks:
@@ -91,7 +91,7 @@ class WarmRanks:
     def start(self, command: list[str], environment: dict[str, str], stderr: IO[bytes]) -> Process:
         """Start and return the process of one rank, from the fork server if possible. Raises OSError."""
         if self.origin is not None:
-            environment = self.origin.adapt(environment)
+            command, environment = self.origin.adapt(command, environment)
         if self._server is not None and self._timer is None:
             own = {name: value for name, value in environment.items() if self._variables.get(name) != value}
             try:
@@ -100,6 +100,8 @@ class WarmRanks:
                 )
             except OSError:
                 self._end_server()
+        if self.origin is not None and self._instead is None:
+            raise OSError("the warm process has ended")
         return (self._instead or start_python)(command, environment, stderr)
 
     def close(self) -> None:
@@ -220,8 +222,10 @@ class WarmRanks:
             self._libraries.discard(answer.library)
         elif was_new:
             say("the warm process has failed to import the script's libraries, so each rank imports them")
-            self._release()
-            return
+            if self.origin is None or not self._libraries:
+                self._release()
+                return
+            self._libraries.clear()
         self._refresh(self._variables)
 
     def _release(self) -> None:

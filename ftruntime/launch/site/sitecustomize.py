@@ -29,6 +29,8 @@ if _spec is not None and _spec.loader is not None:
     sys.modules[__name__] = importlib.util.module_from_spec(_spec)
     _spec.loader.exec_module(sys.modules[__name__])
 
+if _has_hook and os.environ.get("FTHSDP_EARLY_HOOK"):
+    importlib.import_module("_fthsdp").load(os.environ["FTHSDP_EARLY_HOOK"]).enter()
 if _has_hook and "FTHSDP_ROOM" not in os.environ:  # a warm process calls the hook itself
     # The call that is arranged last comes last.
     importlib.import_module("_fthsdp").call_hook("prepare")

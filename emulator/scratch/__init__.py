@@ -1,0 +1,1 @@
+"""The scratch folder that keeps the script of a dry run or a crash test from harming the user's files."""
