@@ -21,7 +21,7 @@ from ftruntime.stores.messages import StatusReply, StatusRequest
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
 
 CONNECT = "connect.json"  # in the folder of a run: where its store is, and the token; readable by its owner
-FORMAT = 1  # of that file, which has no number: the first release refuses keys that it does not know
+FORMAT = 1  # of that file, which has no number
 decode_looked = decoder(StatusReply)
 
 

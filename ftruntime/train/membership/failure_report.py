@@ -32,7 +32,6 @@ from ftruntime.heartbeat import RankError
 from ftruntime.launch.ranks._exit_watch import exit_watch, is_clean_exit
 from ftruntime.launched_rank import script_end_hooks
 from ftruntime.observe import echo, say, say_error
-from ftruntime.observe._error_lines import LIBRARIES as LIBRARIES
 from ftruntime.observe._error_lines import cause_and_status, line_of, line_of_script
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError

@@ -1,4 +1,4 @@
-"""Programs that gave the right model on a release still do. Each names the release that it was right on."""
+"""Scripts that Slurm or the launcher starts in unusual ways give the model of the plain loop."""
 
 from __future__ import annotations
 
@@ -67,14 +67,14 @@ def results(site):
 @pytest.mark.parametrize(
     ("main", "ranks", "penalties"),
     [
-        pytest.param("train(task, penalty=(0.0, 1.0)[task])", 1, (0, 1), id="57def889: by task"),
+        pytest.param("train(task, penalty=(0.0, 1.0)[task])", 1, (0, 1), id="by task"),
         pytest.param(
             "if sys.argv[1:]: fthsdp.replica_mesh()\ntrain(task, penalty=float(os.environ['PENALTY']))",
             1,
             (0, 1),
-            id="57def889: by wrapper",
+            id="by wrapper",
         ),
-        pytest.param("fthsdp.job_size(); train(task)", 2, (0, 0), id="2782de28: one program"),
+        pytest.param("fthsdp.job_size(); train(task)", 2, (0, 0), id="one program"),
     ],
 )
 @pytest.mark.forks
@@ -86,7 +86,7 @@ def test_the_tasks_of_srun_form_a_replica_only_if_they_are_one_program(site, mai
     assert results(site) == [[ranks, 0, plain_loop(penalty)] for penalty in penalties]
 
 
-def test_a_script_in_an_interactive_shell_of_srun_trains_alone_as_on_57def889(site):
+def test_a_script_in_an_interactive_shell_of_srun_trains_alone(site):
     shell = {
         "SLURM_PROCID": "0",
         "SLURM_LOCALID": "0",
@@ -101,7 +101,7 @@ def test_a_script_in_an_interactive_shell_of_srun_trains_alone_as_on_57def889(si
 
 
 @pytest.mark.forks
-def test_a_requeued_sweep_is_right_as_on_57def889_and_resumes_as_on_2782de28(site):
+def test_a_requeued_sweep_resumes_each_trial_and_gives_its_model(site):
     main = """
 for penalty in (0, 1, 2):
     if not Path(f"result-{penalty}").exists():
@@ -114,7 +114,7 @@ for penalty in (0, 1, 2):
 
 
 @pytest.mark.forks
-def test_data_without_a_seed_trains_as_on_57def889_and_gets_a_warning(site):
+def test_data_without_a_seed_trains_and_gets_a_warning(site):
     _, script = command(site, "train(os.environ['FTHSDP_REPLICA'], rows=torch.randn(64, 1))")
     site.start(*FTHSDP, "launch", "--replicas=2", "--", script)
     assert site.statuses() == [0] and "exactly-once data cannot be promised" in site.output, site.output
