@@ -15,7 +15,7 @@ from ftruntime.train.feeds.bookmarks import Bookmark, Bookmarks
 from ftruntime.train.feeds.content import fingerprint
 from ftruntime.train.feeds.iterated import IteratedFeed
 from ftruntime.train.feeds.shard_reader import ShardReader
-from ftruntime.train.feeds.shards import shard_of
+from ftruntime.train.feeds.shards import LoaderCopies
 
 EPOCHS: Final = (0, 7)  # in which reading begins
 
@@ -31,7 +31,7 @@ def as_sharded(make: Any) -> Sharded:
         raise Misuse(str(error)) from None
     if not isinstance(feed, IteratedFeed):
         raise Misuse(f"this {type(data).__name__} is read by index: use conformance.samples on its dataset")
-    return data if isinstance(data, Sharded) else Sharded(partial(shard_of, data), feed.batch)
+    return data if isinstance(data, Sharded) else Sharded(LoaderCopies(data), feed.batch)
 
 
 class EveryPosition(Bookmarks):

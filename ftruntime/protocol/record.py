@@ -97,8 +97,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
     done:      its script has left its loop or hangs, so it stays ``paused`` until it exits
     proof:     its status in the gradient test for new replicas (``admission.py``); None if that is off
     readers:   the data streams of other replicas that it can train without a seek; None if it can train all
-    awaited:   the job should not train without it: it is ``paused`` for a seek in its data, or it is fetching
-               the state and has no room for more sums
+    awaited:   the job should not train without it: it is ``paused`` and others would have to seek its data,
+               or it is fetching the state and has no room for more sums
     place:     where its replica lies in the network (``proximity.py``); empty if that is unknown
     saving:    its part in the job's saves
     step_s:    how long its steps take; 0 if they are short, None until that is known (``step_time.py``)

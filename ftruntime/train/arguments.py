@@ -145,13 +145,18 @@ class Arguments:
         """The names of the losses and the metrics, in an order that is the same in every process."""
         return [*(self.losses or ()), *sorted(self.metrics, key=str)]
 
+    @property
+    def chooses_batch(self) -> bool:
+        """Whether the script or the launcher asks for a kind of batch. If not, a stored job keeps its own."""
+        return bool(self.batch or isinstance(self.accumulation, Mapping) or fewest_replicas())
+
     def settings(self) -> dict[str, Any]:
         """Return the fields of ``JobConfig`` that the arguments and ``config`` set."""
         config = self.config or {}
         ramps = isinstance(self.accumulation, Mapping)
         if fewest := fewest_replicas():  # replicas come and go, which must change neither batch nor rate
             config = {"min_replicas": fewest, **config}
-        batch = self.batch or ("constant" if ramps or fewest else "elastic")
+        batch = self.batch or "constant"
         if ramps and batch != "constant":
             raise ConfigError(
                 f"a batch that ramps up needs batch='constant', not {batch!r}: leave batch= out"

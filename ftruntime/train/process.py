@@ -60,6 +60,7 @@ from .membership.save_clock import SaveClock
 from .membership.standalone import Standalone
 from .model.accelerator import room_for_all_reduce
 from .runs._miscount import restart_to_count
+from .runs.schedule_length import last_step, refuse_short_schedule
 from .runs.script_settings import update_settings
 from .start_up import Entry, Script, StartUp, data_folder
 from .state.trainee import TorchTrainee
@@ -193,6 +194,10 @@ class RankProcess:
                 f"until is {until}, and the job begins at step {branched_at}, since steps count on "
                 f"from its checkpoint: to train {until} more, write until={branched_at + until}"
             )
+        if self.entry.begins_job:
+            first, end = self.config.origin.step, last_step(self.config, until)
+            update_settings(self.trainee, self._script.hooks.lr, first)  # refuses one that sets the rate
+            refuse_short_schedule(self.trainee.schedulers, self._script.hooks.lr, first, end)
         if (finished_job := self.entry.finished_job) is not None:
             if finished_job.ledger and exhausted(finished_job.ledger, self.config.stream_ends):
                 self._check_count(finished_job.ledger)

@@ -59,7 +59,7 @@ from .feeds.source import SourceFeed
 from .loop.body import Body
 from .loop.forms import DataForm
 from .membership.environment import Environment
-from .membership.failure_report import MisfitError, final_refusals
+from .membership.failure_report import MisfitError, final_refusals, job_refusal
 from .membership.restarts import Request
 from .membership.script_inputs import ScriptInputs
 from .membership.standalone import Standalone
@@ -124,6 +124,7 @@ class Entry(NamedTuple):
     saves_initial:   whether the driver still has to save that state
     restarted_from:  see ``StartUp._restarted_from``
     skips:           the samples that the job has been told to skip
+    begins_job:      whether the job or its phase begins with this start, and under today's rules
     """
 
     me: Environment
@@ -142,6 +143,7 @@ class Entry(NamedTuple):
     skips: Ranges = ()
     self_test: SelfTest | None = None
     finished_job: FinishedJob | None = None
+    begins_job: bool = False
 
 
 class StartUp:
@@ -207,7 +209,12 @@ class StartUp:
             skips=head.steering.skips if head and resumption.joins else self.config.origin.skips,
             self_test=self_test,
             finished_job=self._finished_job,
+            begins_job=self._begins_job,
         )
+
+    @property
+    def _begins_job(self) -> bool:
+        return bool(self._resumption.rules) and not self._resumption.continues
 
     def _record(self, run: Run | None, shelf: TorchShelf | None) -> None:
         unstored_run = None if run is None else self._resumption.record(run)
@@ -304,7 +311,7 @@ class StartUp:
             if "same_data" not in settings and (me.checkpoints or me.replicas > 1):
                 draw = at_first_rank(me.position, lambda: ScriptInputs().unseeded_draw())
             hashes = self._feed.sample(me.position) if same_data and not draw else {}
-            if (draw or not same_data) and isinstance(self._feed, IndexedFeed):
+            if draw or not same_data:
                 self._feed.skip_sample()
             if draw and isinstance(self._feed, IndexedFeed):
                 hashes = {"the size of the data": str(self._feed.epoch_size)}
@@ -318,7 +325,9 @@ class StartUp:
             self._me = me = script.standalone.begin(values, program.own if program else None, is_testable)
             self.phase = Phase(me)
         needed = (self._feed.state or FeedState()).needed
-        self._resumption = Resumption(me, trainee, chosen, config, program, self.phase, needed)
+        self.phase.seed = program.own.seed if program else 0
+        keeps_batch = not script.given.chooses_batch
+        self._resumption = Resumption(me, trainee, chosen, config, program, self.phase, needed, keeps_batch)
         if (end := self.phase.end) is not None:
             if me.checkpoints is not None and me.replica == me.position == 0:
                 own = self._resumption.as_requested()
@@ -331,14 +340,15 @@ class StartUp:
                 say(f"replica {me.replica}: the script draws its data with {draw} {WITHOUT_SEED}")
         if program is not None:
             of_order = partial(order_seed, self._feed)
-            choose = partial(
-                choose_seeds, me, self._resumption, program.own, of_order, bool(self.phase.earlier)
-            )
+            choose = partial(choose_seeds, me, self._resumption, program.own, of_order, self.phase)
             self._seeds = at_first_rank(me.position, choose)
         elif (run := self._resumption.predecessor) is not None:
             self._seeds = JobSeeds.of(run.config)
         apply_seeds(self._seeds, self._feed, trainee)
         config = self._with_data(program, same_data)
+        if isinstance(self._feed, IteratedFeed) and self._begins_job and keeps_batch and me.replicas > 1:
+            if why := self._feed.slow_takeover():
+                raise job_refusal(why)
         if (request := script.request) and request.load and request.export and self._resumption.begins_anew:
             request.load()
             step = request.export.step
@@ -362,7 +372,7 @@ class StartUp:
             self._feed.recount_if_quick()
         # Data that a running job accepts elsewhere may only be wrong on this host.
         with nullcontext() if self._resumption.job_is_running else final_refusals():
-            config = check(self._feed.configure(self._resumption.config, self._layout.batch_ranks))
+            config = check(self._configured_feed(same_data))
             head = self._resumption.found.head
             if not same_data and (earlier := self._resumption.earlier_data_digest) != "":
                 config = msgspec.structs.replace(config, initial_digest=earlier or ANY_DATA)
@@ -380,6 +390,32 @@ class StartUp:
                 write_failure(FailureRecord(0, ConfigError.__name__, f"ConfigError: {error}"))
                 raise
         return config
+
+    def _configured_feed(self, same_data: bool) -> JobConfig:
+        """Configure the feed. A branch on other data begins at its first row, while its steps count on. An
+        adapter keeps the position, as its framework does."""
+        feed, resumption, ranks = self._feed, self._resumption, self._layout.batch_ranks
+        origin = resumption.config.origin
+        is_branch = self._begins_job and any(origin.ledger) and self._script.request is None
+        if feed.state is not None:
+            feed.state.may_begin_anew = is_branch
+        config = feed.configure(resumption.config, ranks)
+        digest = config.initial_digest if same_data else None
+        if not (is_branch and (feed.has_other_order or resumption.has_other_data(digest))):
+            return config
+        if self._script.ramp is not None:
+            raise MisfitError(
+                "a batch that ramps up cannot begin other data at the checkpoint's step: give "
+                "accumulation= one number, or load only the checkpoint's weights"
+            )
+        if self._me.replica == self._me.position == 0:
+            inform("the checkpoint was trained on other data, so this job begins with its own first row")
+        feed.begin_anew()
+        config = feed.configure(msgspec.structs.replace(resumption.config, origin=Origin()), ranks)
+        origin = Origin(origin.step, (0,) * len(origin.ledger))
+        resumption.config = msgspec.structs.replace(resumption.config, origin=origin)
+        self._finished_job.ledger = origin.ledger
+        return msgspec.structs.replace(config, origin=origin)
 
     def _name_initial_state(self, settings: dict[str, Any]) -> TorchShelf | None:
         """Add the digest of the initial state to ``config``, and return the job's checkpoint storage, if

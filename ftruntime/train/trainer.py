@@ -54,8 +54,8 @@ class Trainer(Job):
     max_damaged:       How many unreadable samples a process may skip.
     accumulation:      The number of microbatches per rank and step. A dict such as ``{0: 1, 1000: 4}`` maps a
                        step to the number used from that step on.
-    batch:             While a replica is away, the global batch shrinks (``elastic``, the default) or stays
-                       ``constant``.
+    batch:             While a replica is away, the global batch stays ``constant`` (the default) or shrinks
+                       (``elastic``). Without it, a stored job keeps its own.
     lr:                A function of ``step.number`` that returns the learning rate, or one for each group.
     scheduler:         One or several schedulers in place of ``lr``. They are stepped after each update.
     max_norm:          Gradients are clipped to this norm over all ranks and replicas, unless it is 0.

@@ -33,7 +33,8 @@ is_victim = (os.environ["FTHSDP_REPLICA"], os.environ["FTHSDP_LIFE"]) == ("1", "
 torch.manual_seed(0)
 model = torch.nn.Linear(2, 1)
 config = {"timeouts": {"round": float(os.environ["ROUND"]), "chunk": float(os.environ["ROUND"]) / 3}}
-job = Trainer(model, torch.optim.SGD(model.parameters(), 1e-6), Sharded(make, 2), audit=True, config=config)
+optimizer = torch.optim.SGD(model.parameters(), 1e-6)
+job = Trainer(model, optimizer, Sharded(make, 2), batch="constant", audit=True, config=config)
 for step in job.steps(until=12):
     if is_victim and step.number == int(os.environ["HANG"]):
         threading.Event().wait()

@@ -37,6 +37,10 @@ def unequally(rows):
     return rows[16:] if dist.get_rank() else rows[:16]
 
 
+def behind_a_header(rows):
+    return [-1] * 4 * BATCH + by_rank(rows)[4 * BATCH :]
+
+
 def seeded_by_rank(rows):
     return random.Random(dist.get_rank()).sample(rows, len(rows))
 
@@ -58,6 +62,18 @@ class OwnRows(IterableDataset):
 
 def own_loader(share, rows):
     return DataLoader(OwnRows(rows, share), BATCH)
+
+
+class Packed:
+    def __init__(self, rows):
+        self._ids = torch.tensor([row["id"] for row in rows])
+
+    def __getitem__(self, name):
+        return self._ids
+
+
+def packing_loader(share, rows):
+    return DataLoader(OwnRows(rows, share), BATCH, collate_fn=Packed)
 
 
 def _rank(make, has_group, folder, variables):
@@ -87,7 +103,7 @@ def _rank(make, has_group, folder, variables):
             os.kill(os.getpid(), signal.SIGKILL)
         ids = []
         for batch in step:
-            ids.append(batch["id"].tolist())
+            ids.append(batch["id"].tolist()[: step.batch_samples])
             step.backward(model(batch["id"].float()[:, None]).mean())
         if not step.warm_up:
             Path(f"step-{rank}-{step.number}").write_text(json.dumps(ids))

@@ -138,7 +138,7 @@ def test_workers_list_nothing(persistent, tmp_path):
     with closing(
         FedJob(lambda: DataLoader(ROWS, 10, sampler=ByEpoch(), **workers), 1, 1, 10, tmp_path)
     ) as job:
-        job.ledger = job.feeds[0][0]._striping.ends(470)
+        job.ledger = job.feeds[0][0]._striping.ends(480)
         assert listings_of(job.step) == 1
         assert job.trained[-1].epoch == 12
 

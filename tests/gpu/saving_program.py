@@ -19,7 +19,7 @@ torch.distributed.init_process_group("cpu:gloo,cuda:nccl")
 mesh = replica_mesh()
 model = fully_shard(torch.nn.Linear(8, 8).cuda(), mesh=mesh)
 data = Sharded(lambda shard, shards: [torch.full((2, 8), shard + n / 10) for n in range(9)], 2)
-job = Trainer(model, torch.optim.SGD(model.parameters()), data, save_every=1)
+job = Trainer(model, torch.optim.SGD(model.parameters()), data, batch="constant", save_every=1)
 for step in job.steps(until=2):
     for x in step:
         step.backward(model(x).mean())

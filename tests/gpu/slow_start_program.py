@@ -53,7 +53,7 @@ wait_until(lambda: not psutil.pid_exists(orphan), "reaped")
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1).to(local_device())
 job = None
-job = Trainer(model, torch.optim.AdamW(model.parameters()), Sharded(make, 2))
+job = Trainer(model, torch.optim.AdamW(model.parameters()), Sharded(make, 2), batch="constant")
 for at, step in enumerate(job.steps(until=4)):
     if not at:
         wait_for_phase("WARM_UP")

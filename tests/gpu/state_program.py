@@ -63,6 +63,7 @@ job = Trainer(
     model,
     optimizer,
     Sharded(stream, 4, bookmark_every=2),
+    batch="constant",
     state={**averages, "ema": ema, "history": {"queue": queue}},
     before_update=before_update,
     after_update=after_update,

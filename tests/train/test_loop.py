@@ -241,6 +241,7 @@ def test_a_shrunk_replica_with_half_the_samples_counts_as_half_in_the_divisor(mo
             two_optimizers(model),
             accumulation=2,
             after_update=updates.append,
+            batch="elastic",
             config={"divisor": divisor},
         )
         first[divisor] = updates[0]

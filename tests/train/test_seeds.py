@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampl
 
 from fthsdp import Mixture, RandomBatches, Trainer, job_size
 from ftruntime.checkpoints.runs import FORMAT, read_run
+from ftruntime.protocol._job_seeds import JobSeeds
 from tests.forked_jobs import run_job
 
 ALL = {"order", "augmentation", "noise", "hook"}
@@ -55,7 +56,7 @@ DATA = {
     "in order": (loader(), ALL - {"order"}),
     "distributed": (loader(sampler=DistributedSampler(Images(), 1, 0)), ALL - {"order"}),
     "generator": (loader(shuffle=True, generator=torch.Generator().manual_seed(0)), {"noise", "hook"}),
-    "stream": (lambda: DataLoader(Stream(), 4), {"noise", "hook"}),
+    "stream": (lambda: DataLoader(Stream(), 4), ALL),
 }
 
 
@@ -85,13 +86,16 @@ def test_the_seed_reaches_all_draws_that_have_no_seed_of_their_own(data):
     assert fine_tune(1, data) == first
 
 
-def test_an_unseeded_script_draws_as_with_the_seed_0_and_a_negative_seed_counts():
-    assert fine_tune(None) == fine_tune(0) != fine_tune(-1)
+@pytest.mark.parametrize("data", ["shuffled", "stream"])
+def test_large_and_negative_seeds_count_and_unseeded_runs_differ(data):
+    runs = [fine_tune(seed, data) for seed in (0, -1, 2**63 + 1, 2**63 + 2, None, None)]
+    assert all(differing(*pair) == ALL for pair in itertools.combinations(runs, 2))
+    assert fine_tune(2**63 + 1, data) == runs[2]
 
 
 def test_the_seed_0_counts_in_a_branch_of_a_job_that_has_ignored_its_seed(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:  # as release 0.8 did
-        patch.setattr("ftruntime.train.runs._seed_choice.script_seed", lambda program: None)
+        patch.setattr("ftruntime.train.runs._seed_choice._proposed", lambda *given: JobSeeds())
         patch.setenv("FTHSDP_CHECKPOINTS", str(tmp_path))
         fine_tune(1)
     unbroken = fine_tune(0, until=4)
@@ -198,6 +202,25 @@ def test_the_seed_reaches_the_trainer_after_a_loop_that_has_ended_early(way):
     assert second_fold(1, "until") == second_fold(1, way) != second_fold(2, way)
 
 
+@pytest.mark.parametrize("again", [None, 2**63], ids=["the first seed", "a new one"])
+def test_the_seed_reaches_the_trainer_after_a_break_out_of_a_kept_enumeration(again):
+    def second_fold(seed):
+        torch.manual_seed(seed)
+        model = torch.nn.Linear(1, 1)
+        job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), DATA["shuffled"][0]())
+        numbered = enumerate(job.steps(9))
+        for number, step in numbered:
+            for _, x in step:
+                step.backward(model(x).square().mean())
+            if number == 2:
+                break
+        if again:
+            torch.manual_seed(again + seed)
+        return leave("until", [])
+
+    assert second_fold(1) == second_fold(1) != second_fold(2)
+
+
 def launch(folder, train, ranks=1, replicas=1, **options):
     def main():
         sys.argv[1:] = []
@@ -241,8 +264,19 @@ def test_with_seed_plus_rank_the_job_takes_that_of_replica_0_even_if_it_is_late(
 
 
 @pytest.mark.slow
-def test_each_phase_of_a_loop_over_seeds_has_its_own(tmp_path):
-    assert launch(tmp_path, lambda: [fine_tune(seed) for seed in (1, 2)])[1] == fine_tune(2)
+@pytest.mark.parametrize("base", [0, 2**63])
+def test_each_phase_of_a_loop_over_seeds_has_its_own(base, tmp_path):
+    assert launch(tmp_path, lambda: [fine_tune(base + seed) for seed in (1, 2)])[1] == fine_tune(base + 2)
+
+
+@pytest.mark.slow
+def test_replicas_without_a_folder_take_the_scripts_seed(tmp_path):
+    def train():
+        del os.environ["FTHSDP_CHECKPOINTS"]
+        return fine_tune(7, config={"min_replicas": 2})
+
+    expected = launch(tmp_path / "with", lambda: fine_tune(7, config={"min_replicas": 2}), replicas=2)
+    assert launch(tmp_path / "without", train, replicas=2) == expected
 
 
 @pytest.mark.slow

@@ -214,7 +214,11 @@ class Normalised(torch.optim.SGD):
         ("dp=-1", {"optimizer": Normalised}, "Normalised may not update each element"),
         ("dp=-1", {"more": lambda m: {"state": {"ema": {"w": m[0].weight.detach()}}}}, "ema.w is a DTensor"),
         ("dp=-1", {"more": lambda m: {"config": {"recompute_every": 5}}}, "recompute_every is 5"),
-        ("dp=-1", {"more": lambda m: {"data": Sharded(lambda shard, _: [shard], 1)}}, "iterable data"),
+        (
+            "dp=-1",
+            {"more": lambda m: {"data": Sharded(lambda n, _: [n], 1), "batch": "constant"}},
+            "iterable data",
+        ),
         ("tp=-1", {"more": lambda m: {"warm_up": False}}, "warm_up is False"),
     ],
 )

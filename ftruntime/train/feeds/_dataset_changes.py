@@ -8,7 +8,7 @@ shows only in a few entries of each dict, list and array of indices, since a dat
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
 from types import ModuleType
@@ -60,10 +60,18 @@ class DatasetChanges:
     @contextmanager
     def trial(self) -> Iterator[None]:
         """Undo the block's assignments if it raises, since the tried epoch will be listed again."""
-        before, noted = _attributes_in(self._dataset), (set(self._assigned), self._can_mark)
+        undo = self.undoing()
         try:
             yield
         except Exception:
+            undo()
+            raise
+
+    def undoing(self) -> Callable[[], None]:
+        """Return a function that takes back what is assigned from now on."""
+        before, noted = _attributes_in(self._dataset), (set(self._assigned), self._can_mark)
+
+        def undo() -> None:
             now = _attributes_in(self._dataset)
             for name, value in now.items():
                 path, _, attribute = name.rpartition(".")
@@ -74,7 +82,8 @@ class DatasetChanges:
                 elif is_own and value is not before[name]:
                     held[attribute] = before[name]
             self._assigned, self._can_mark = noted
-            raise
+
+        return undo
 
 
 def _attributes_in(owner: Any, depth: int = _DEPTH) -> dict[str, Any]:

@@ -40,15 +40,21 @@ class Seeding(NamedTuple):
 
     own:    those that are seeded before and after the loader is made
     later:  those that are seeded from the second epoch on, since the stream may do so only in its first
+    job:    the job's seed, from which all of them follow; 0 in a job that began with release 0.11 or earlier
     """
 
     shard: int = 0
     own: Library = NONE
     later: Library = NONE
+    job: int = 0
+
+    @property
+    def key(self) -> tuple[int, ...]:
+        return (self.job,) if self.job else ()
 
     def seed_own(self) -> None:
         for library in self.own:
-            _seed(library, self.shard)
+            _seed(library, self.shard, *self.key)
 
     def seed_epoch(self, first: Keys, epoch: int) -> None:
         """Begin a later epoch from the keys with which the ``first`` began. If it went on from the epoch
@@ -116,7 +122,7 @@ class Generators:
     @contextmanager
     def making(self) -> Iterator[None]:
         with self.active():
-            reseed()
+            reseed(*self._seeding.key)
             self._seeding.seed_own()
             yield
             # ``make`` may have seeded by the rank, which is the same in every replica.

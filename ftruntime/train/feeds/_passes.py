@@ -48,6 +48,7 @@ class Passes:
         self._loader: Any = None
         self._iterator: Iterator[Any] | None = None
         self._has_changed = past.passes > 0
+        self.is_resumed = False  # whether the epoch has begun at a state
         self._is_loading = False  # until the first batch after ``load_state_dict``
         self._resumed_at: set[str | bytes] = set()  # the hash of that batch, and the dataset's state after it
         self._resumed_offset = self._resumed_length = 0
@@ -100,7 +101,7 @@ class Passes:
 
     def begin(self, epoch: int, state: bytes = b"") -> None:
         """Open ``epoch`` at its start, or where the loader's pickled ``state`` was taken."""
-        self._epoch = epoch
+        self._epoch, self.is_resumed = epoch, bool(state)
         is_new = self._loader is None
         if is_new:
             with self.generators.making():

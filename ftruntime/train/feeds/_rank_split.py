@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.replica_collectives import first_given, largest, of_first_rank
 
+from ._epoch_marks import hash_of
 from .content import fingerprint
 from .shards import SHARDED, copy_of, is_from, is_hugging_face
 
@@ -94,22 +96,25 @@ def _detach_mosaic(dataset: Any) -> None:
     del dataset._shared_barrier.lock  # it cannot be copied, and the library makes it again
 
 
-def is_split(epoch: Iterator[Any], batch: int, part: int, is_known: bool, is_new: bool) -> bool:
+def is_split(
+    epoch: Iterator[Any], batch: int, part: int, is_known: bool, is_new: bool, reads_on: bool
+) -> bool:
     """Return whether the ranks' loaders give different shares. ``epoch`` has this rank's first epoch.
 
     All ranks of the replica call it together. Raises ConfigError if the loaders differ, but have rows in
     common, as when each rank shuffles all of the data with its own seed. Only a new job samples the rows.
     Samples of large or packed data may have none in common all the same, so that job also warns.
+    ``reads_on`` says that more batches are compared if the first are all alike, as padding or a header is.
     """
     batches = list(islice(epoch, _COMPARED_BATCHES))
+    if reads_on and not largest(len(set(map(fingerprint, batches))) > 1):
+        alike = fingerprint(batches[0])
+        batches = [one for one in islice(epoch, _SAMPLED_BATCHES) if fingerprint(one) != alike] or batches
     start = fingerprint(batches)
     first_part, first_start, is_new = of_first_rank((part, start, is_new))
     if not (is_known or largest(start != first_start)):
-        if not part and len(set(map(fingerprint, batches))) == 1 < len(batches):
-            say(
-                "the stream's first batches cannot be told apart, so it counts as not split by rank: if it "
-                "is, turn that off, or rows will be left out"
-            )
+        if is_new and len(set(map(fingerprint, batches))) == 1:
+            _check_objects(batches[:_COMPARED_BATCHES])
         return False
     overlaps = start == first_start
     if is_new and not is_known:
@@ -132,6 +137,18 @@ def is_split(epoch: Iterator[Any], batch: int, part: int, is_known: bool, is_new
             "rank only shuffles all of it with its own seed, use one seed, or every rank will train every row"
         )
     return True
+
+
+def _check_objects(batches: list[Any]) -> None:
+    """Raise ConfigError if the ranks' batches differ within objects that ``fingerprint`` does not enter."""
+    own = ""
+    with suppress(Exception):  # a class may refuse to be pickled in any way
+        own = hash_of(batches, None)
+    if largest(own != of_first_rank(own)):
+        raise ConfigError(
+            f"the ranks' batches differ only inside objects ({type(batches[0]).__name__}), so their rows "
+            f"cannot be compared: let the loader return a dict or a dataclass, or give {SHARDED}"
+        )
 
 
 def row_of(content: Any, index: int, batch: int) -> Any:

@@ -185,14 +185,6 @@ def set_epoch(sampler: Any, epoch: int) -> None:
             one.set_epoch(epoch)
 
 
-def has_rank(sampler: Any) -> bool:
-    """Return whether the attributes of ``sampler`` name a share, even if that is the only one."""
-    try:
-        return any(_numbers(sampler, _RANKS))
-    except Exception:  # a property may ask a process group that does not exist yet
-        return False
-
-
 def batches_of(items: list[Any], size: int) -> list[list[Any]]:
     return [items[at : at + size] for at in range(0, len(items), size)]
 

@@ -1,4 +1,4 @@
-"""Keeps the batches of a sampler that splits by rank, by giving each one a microbatch's places in the job.
+"""Keeps the batches of a script's own sampler, by giving each one a microbatch's places in the job.
 
 The job cuts one sequence of places into microbatches. A batch that took fewer places would shift all later
 ones, also in later epochs, and so mix rows that the sampler keeps apart.
@@ -44,6 +44,10 @@ class WholeBatches(NamedTuple):
 
     def kept(self, batches: Iterable[list[Any]]) -> list[list[Any]]:
         return [batch for batch in batches if len(batch) == self.batch or not self.drops_last]
+
+    def count_places(self, items: int) -> int:
+        """Return the length of an epoch in which one share has so many ``items``."""
+        return items - items % self.batch if self.drops_last else items + -items % self.batch
 
     def places(self, batches: Iterable[list[Any]], start: int) -> list[Any]:
         """Return the places of an epoch that begins at the job's sample ``start``. Empty ones are None."""

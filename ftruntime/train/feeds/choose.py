@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -16,7 +15,7 @@ from .feed import Feed
 from .indexed import IndexedFeed
 from .iterated import IteratedFeed
 from .repeated import Repeated
-from .shards import SHARDED, Sharded, shard_of
+from .shards import SHARDED, LoaderCopies, Sharded
 from .source import SourceFeed
 from .workers import inner_loader
 
@@ -86,7 +85,7 @@ def _iterated(loader: DataLoader[Any], batch: int) -> Feed:
     if int(os.environ.get("WORLD_SIZE", "1")) % (parts := declared_parts(loader)):
         raise split_otherwise(parts)
     name = f"the stream {type(dataset).__name__}"
-    return IteratedFeed(Sharded(partial(shard_of, loader), batch), True, name, loader)
+    return IteratedFeed(Sharded(LoaderCopies(loader), batch), True, name, loader)
 
 
 def _web_loader(data: Any, inner: DataLoader[Any]) -> Feed:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -24,6 +24,8 @@ from ._whole_batches import WholeBatches
 from .content import fingerprint, seeded
 from .shards import SHARDED
 
+MOST_LISTED_SAMPLES: Final = 10_000_000  # a limit in seconds would make the order depend on the host
+_EQUAL_EPOCHS: Final = 3
 _KEPT: Final = 2  # epochs, whatever the job still needs: a step may span the last two
 
 
@@ -99,7 +101,7 @@ class ReplayedOrder:
     def __init__(
         self, sampler: Any, dataset: Any, seed: int, of_batches: bool, whole: WholeBatches | None = None
     ) -> None:
-        own = sampler.original if isinstance(sampler, AllShares) else sampler
+        own = _original(sampler)
         self._kind = f"the sampler {type(own).__name__}"
         self._dataset = dataset
         self.seed = seed
@@ -132,8 +134,13 @@ class ReplayedOrder:
             raise self._refusal("gives another order each time, although the global generators are seeded")
 
     def set_layout(self, layout: WholeBatches | None) -> None:
-        if layout != self._layout:
-            self._layout, self._cursors, self._epochs = layout, [], []
+        if layout == self._layout:
+            return
+        cursors, epochs, is_plain = self._cursors, self._epochs, self._layout is None
+        self._layout, self._cursors, self._epochs = layout, [], []
+        if is_plain and not isinstance(self._unused, AllShares) and [one.epoch for one in cursors] == [1]:
+            self._cursors = [_Cursor(cursors[0].sampler)]  # its first listing serves again
+            self._epochs = [self._advance(self._cursors[0], epochs[-1].places)]
 
     def fit(self, layout: WholeBatches) -> bool:
         """List the shares that ``layout`` was made for, and return whether that gives its batches. If the
@@ -171,6 +178,54 @@ class ReplayedOrder:
             self._next(cursor)
         self._cursors, self._epochs = [], []  # listing may have changed the dataset, and must do so again
         return cursor.start
+
+    def planned(self, epochs: int) -> int:
+        """Return the length of a new job's ``epochs``, and leave the dataset as it is. Every restart asks for
+        it, so a long sampler whose epochs are equally long is listed only a few times."""
+        undo, layout = self._changes.undoing(), self._layout
+        self._layout = self.whole
+        cursor, progress, lengths = _Cursor(self._copy(self._unused)), Progress(), set()
+        may_stop = True
+        try:
+            while cursor.epoch < epochs:
+                progress.report(f"counting the steps of {self._kind}: epoch {cursor.epoch} of {epochs}")
+                lengths.add(len(self._next(cursor).places))
+                if may_stop and cursor.epoch >= _EQUAL_EPOCHS and cursor.start > MOST_LISTED_SAMPLES:
+                    if len(lengths) == 1 and self._claims_one_length(epochs):
+                        return epochs * lengths.pop()
+                    may_stop = False
+            return cursor.start
+        finally:
+            self._layout = layout
+            undo()
+
+    def _claims_one_length(self, epochs: int) -> bool:
+        sampler, lengths = self._copy(_original(self._unused)), set()
+        for epoch in range(epochs):
+            with seeded(epoch):
+                set_epoch(sampler, epoch)
+                lengths.add(len(sampler))
+        return len(lengths) == 1
+
+    def used(self, epoch: int) -> tuple[Any, Any]:
+        """Return a copy of the script's sampler before it has listed ``epoch``, and one after that."""
+        before = _original(self._unused)
+        cursor = _Cursor(self._copy(before), epoch)
+        with suppress(Exception):  # it may raise anything if it misses an epoch
+            self._listing(cursor)
+        return before, cursor.sampler
+
+    def change(self, changed: Callable[[Any], Any], number: int) -> bool:
+        """List the ``changed`` sampler from the epoch of the job's sample ``number`` on. Return whether that
+        epoch has kept its place. The earlier ones are listed again, since they may leave state."""
+        before = self._epoch_at(number)
+        if isinstance(self._unused, AllShares):
+            self._unused.original = changed(self._unused.original)
+        else:
+            self._unused = changed(self._unused)
+        self._cursors, self._epochs, self.marks = [], [], None
+        after = self._epoch_at(number)
+        return (after.start, after.end) == (before.start, before.end)
 
     def epoch_of(self, number: int) -> int:
         return self._epoch_at(number).number
@@ -307,6 +362,10 @@ class ReplayedOrder:
         return ConfigError(
             f"{self._kind} {reason}, so another replica cannot continue it: change that, or give {SHARDED}"
         )
+
+
+def _original(sampler: Any) -> Any:
+    return sampler.original if isinstance(sampler, AllShares) else sampler
 
 
 def _count_shares(sampler: Any) -> int:

@@ -64,6 +64,7 @@ class FeedState:
     holds_settings = False  # the script does not choose these, so a difference is no edit
     earlier: dict[str, int] | None = None  # what the job has noted of them, unless it is new
     begins_run = False  # whether the process begins a run, and so may add constants
+    may_begin_anew = False  # whether it begins a branch, which leaves the position in other data behind
     needed: frozenset[str] = frozenset()  # a stopped job that lacks these constants begins a new run
     folder: Path | None = None  # where the job that the process continues has the files of its feed
     saved_ledger: Ledger = ()  # of that job's newest checkpoint
@@ -107,11 +108,18 @@ class Feed(ABC):
     seed_advice = ""
     part = 0
     bucket: Path | None = None
+    has_other_order = False  # whether ``configure`` has found that the checkpoint had other samples
 
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         """Return ``config`` with the settings that follow from the data, such as the microbatch size.
         ``ranks`` is the number of data-parallel ranks. All ranks of a replica must call it together."""
         return replace(config, microbatch=math.lcm(config.microbatch, self.batch * ranks))
+
+    def begin_anew(self) -> None:  # noqa: B027
+        """Forget the checkpoint's constants, so that ``configure`` can be called again as for a new job."""
+
+    def skip_sample(self) -> None:  # noqa: B027
+        """Note that the job accepts data that differs between processes. Call it before ``configure``."""
 
     def confirm_shares(self) -> None:  # noqa: B027
         """Find out whether the script's sampler splits the data by rank. All ranks must call it together."""

@@ -7,6 +7,7 @@ import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, groupby
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,9 @@ from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
 from ._epoch_marks import EpochMarks
+from ._pass_order import PassOrder
 from ._sampler_shares import REMEDY, confirmed
+from ._sampler_values import SamplerValues, has_values
 from ._whole_batches import DIGEST, KEYS, WholeBatches
 from .agreement import Agreement
 from .content import attributes_of, fingerprint, reseed, sampled, seeded
@@ -35,7 +38,16 @@ from .mixture import HISTORY, Mixture, continue_mixture
 from .prefetch import Prefetcher
 from .ramp import Ramp
 from .repeated import sample_in, slots_for
-from .samplers import Order, _generator_of, _shares_of, order_of, seed_advice
+from .samplers import (
+    Order,
+    _generator_of,
+    _shares_of,
+    known_order,
+    order_of,
+    sampler_of,
+    seed_advice,
+    whole_batches_of,
+)
 
 Numbers = tuple[int, ...]  # the samples of one batch, by their places in the job's sequence
 _PROBES = 8
@@ -47,15 +59,18 @@ _GOLDEN = (5**0.5 - 1) / 2  # its first multiples are spread evenly, however few
 _NEAR_STEPS = 4  # by which a replica's place in a custom sampler may move, on top of an epoch, without a seek
 _FILLER_SAMPLES = 1024  # of a custom sampler that are tried for a filler, on top of a batch
 _EARLY_WARM_UP = OF_SAMPLER + "early warm-up"
+_FOLLOWED = OF_SAMPLER + "followed"  # in jobs that take a sampler's new weights or indices
 _START_ANEW = "load only its weights, and start a new job"
 
 
 @dataclass(frozen=True)
 class _Request:
-    """Asks for the batch of the samples ``numbers``. Those of a custom sampler come with their indices."""
+    """Asks for the batch of the samples ``numbers``. Those of a custom sampler come with their indices, and
+    so do all once the script has made ``changes`` to its sampler."""
 
     numbers: Numbers
     excerpt: Excerpt | None = field(default=None, compare=False)
+    changes: int = 0
 
 
 class IndexedFeed(Feed):
@@ -66,7 +81,11 @@ class IndexedFeed(Feed):
     repeats = 1
     has_one_reader = True  # for the ``Seeker``: one listing of a custom sampler serves all streams
     reuses_count = False  # whether an earlier start has counted the epochs
+    _values: SamplerValues | None = None
+    _changes = 0  # of those values
+    _follow: Callable[[], None] | None = None  # while the step's batches may depend on them
     _may_differ = False  # between replicas, so that no samples are compared
+    _accepts_any = False  # whether the script has said so, or draws its data without a seed
     _is_repeatable = True  # whether the global generators decide all that a sample draws
 
     def __init__(self, loader: DataLoader[Any], batch: int, epochs: int | None, max_damaged: int) -> None:
@@ -134,11 +153,14 @@ class IndexedFeed(Feed):
         self.reuses_count = key in self.state.counted
         total = self.state.counted.get(key) or self._count()
         self.state.counted = {key: total} if isinstance(order, ReplayedOrder) else {}
-        dropped = total % self.batch if getattr(self._loader.batch_sampler, "drop_last", False) else 0
-        if dropped == total:
+        if (dropped := self.dropped(total)) == total:
             raise ConfigError(f"drop_last leaves none of {total} samples: lower batch_size {self.batch}")
         self._total = total - dropped
         self._last_epoch = max(0, epochs - 1 - dropped // order.size)
+
+    def dropped(self, total: int) -> int:
+        """Return how many of the job's ``total`` places ``drop_last`` leaves out at its end."""
+        return total % self.batch if getattr(self._loader.batch_sampler, "drop_last", False) else 0
 
     def _count(self) -> int:
         order, ledger = self._order, self.state.saved_ledger
@@ -186,11 +208,14 @@ class IndexedFeed(Feed):
     def is_trained(self, stream: int, index: int) -> bool:
         return self._ramp is None or self._ramp.is_filled(self._striping.number(stream, index))
 
+    def begin_anew(self) -> None:
+        self.state.values, self._order = FeedState("block", "order", "total").values, self._given_order
+
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         """Decide how samples are divided among the data streams (the striping), and where the data ends. A
         job that starts from a checkpoint keeps the checkpoint's striping, whatever its own batch size."""
         config = super().configure(config, ranks)
-        order = self._order
+        order = self._given_order = self._order
         saved = self.state.values
         content = fingerprint(_probe(self._loader.dataset))
         data = identity = f"{order.size} samples (content {content}, {order.name}, seed {order.seed})"
@@ -213,8 +238,10 @@ class IndexedFeed(Feed):
         slots = slots_for(self._total, self._global_batch, self.repeats)
         if self._ramp is not None:
             slots = self._ramp.slots_for(self._total)
+        self.has_other_order = saved["order"] not in (0, order_id)  # 0 if the job has accepted any data
         if config.origin.ledger and saved["order"] != order_id:
-            self._check_other_data(config, identity, slots)
+            if not (self.has_other_order and self.state.may_begin_anew):
+                self._check_other_data(config, identity, slots)
         elif saved["total"] and (not self._total or slots > saved["total"]):
             ends = zip(config.origin.ledger, self._striping.ends(saved["total"]), strict=False)
             if passed := sum(max(cursor - end, 0) for cursor, end in ends):
@@ -233,7 +260,16 @@ class IndexedFeed(Feed):
             stored = None  # a branch with other data
         for key in [key for key in saved if key.startswith(OF_SAMPLER)]:
             del saved[key]
+        sampler, self._values = sampler_of(self._loader), None
+        if (stored is None or _FOLLOWED in stored) and has_values(sampler) and HISTORY not in saved:
+            used = order.used if isinstance(order, ReplayedOrder) else None
+            if not (used and isinstance(sampler, list | tuple)):  # of batches
+                self._values, saved[_FOLLOWED] = SamplerValues(sampler, self._loader.dataset, used), 1
         if not isinstance(order, ReplayedOrder):
+            if self._values is not None:
+                layout = whole_batches_of(self._loader) if stored is None else WholeBatches.stored_in(stored)
+                saved.update(layout.as_values() if layout else {})
+                self._order = self._present_order()
             return
         layout = order.whole if stored is None else WholeBatches.stored_in(stored)
         if layout is None and order.whole is not None and state.needed and state.begins_run:
@@ -250,6 +286,16 @@ class IndexedFeed(Feed):
         is_late = state.begins_run and self._samples_dealt(origin) > 2 * order.size
         if is_late or (not state.begins_run and _EARLY_WARM_UP in (stored or {})):
             saved[_EARLY_WARM_UP] = 1
+
+    def _present_order(self) -> Order:
+        """Return the order of one of torch's samplers, or of a list, with its present values."""
+        assert self._values is not None
+        sampler = self._values.present.given_to(sampler_of(self._loader))
+        order = known_order(sampler, self._order.seed, WholeBatches.stored_in(self.state.values))
+        assert order is not None
+        if not order.size:
+            raise ConfigError(f"the sampler leaves no batch: add indices, or lower batch_size {self.batch}")
+        return order
 
     def _samples_dealt(self, origin: Origin) -> int:
         """Return the number from which on no sample has been trained or marked to be skipped."""
@@ -313,13 +359,11 @@ class IndexedFeed(Feed):
         if self._ramp is not None:
             raise ConfigError("Repeated data cannot ramp up: give accumulation= one number")
         if config.batch != "constant":
-            raise ConfigError(
-                'Repeated data needs the same batch in each step: give the Trainer batch="constant"'
-            )
+            raise ConfigError('Repeated data needs the same batch in each step: remove batch="elastic"')
 
     def _check_other_data(self, config: JobConfig, identity: str, slots: int) -> None:
-        """Warn that the job's initial checkpoint was trained on other data. Reading still continues at the
-        checkpoint's position in the data. Raises ConfigError if that position is past the last epoch."""
+        """Warn that the run's checkpoint may have been trained on other data, although it keeps the position:
+        one of the jobs accepts any data, or an adapter resumes. Raises ConfigError past the last epoch."""
         ledger = config.origin.ledger
         what = f"the checkpoint was not trained on these {identity}, and is {sum(ledger)} samples in"
         if self._total and exhausted(ledger, self._striping.ends(slots)):
@@ -352,6 +396,12 @@ class IndexedFeed(Feed):
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
         self._prefetcher = Prefetcher(reader, self._loader, depth, self._worker_seed(config))
+        folder = self.bucket or checkpoints
+        replaces = getattr(sampler_of(self._loader), "replacement", False)  # then no row is due exactly once
+        if self._values is not None and folder is not None and not (replaces or self._accepts_any):
+            remedy = "set its weights or indices at the top of every step, from step.epoch"
+            place = folder / "samplers" / f"values-{self.state.values['order']:x}-{share.part}"
+            self._values.order = PassOrder("the sampler", place, remedy)
         if not self._is_repeatable and share.replica == 1:
             say(
                 f"a sample of {type(self.maker).__name__} differs at each read: if it has a generator "
@@ -411,6 +461,42 @@ class IndexedFeed(Feed):
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         """Return this rank's batches. An unreadable sample counts towards ``max_damaged`` when its batch is
         needed, and not when it is prefetched."""
+        if self._values is None:
+            return self._batches(ranges, plan)
+        self._run_follow()  # if the last step has not asked for it
+        batches = self._batches(ranges, plan)
+        if plan is not None and self._epoch is not None and self._values.is_due(self._epoch):
+            self._follow = partial(self._follow_sampler, ranges, plan, batches)
+        return batches
+
+    def _run_follow(self) -> None:
+        follow, self._follow = self._follow, None
+        if follow is not None:
+            self._without_agreement(follow)
+
+    def _follow_sampler(self, ranges: Sequence[SampleRange], plan: Plan, batches: list[Batch]) -> None:
+        """Read ``batches`` anew, in place, if the script has given its sampler other values for the epoch."""
+        values, order = self._values, self._order
+        assert values is not None
+        if (first := next(chain.from_iterable(self._numbers(ranges)), None)) is None:
+            return
+        epoch, oldest = order.epoch_of(first), self._needed((), plan.base.ledger)[0]
+        if not values.enter(epoch, is_final=order.epoch_of(oldest) >= epoch):
+            return
+        if isinstance(order, ReplayedOrder):
+            has_length = order.change(values.present.given_to, first)
+        else:
+            self._order = self._present_order()
+            has_length = self._order.size == order.size
+        if not has_length:
+            raise ConfigError(
+                f"the script changes the length of its sampler in epoch {epoch}, which a restart could not "
+                "repeat: keep the length, or write a sampler that chooses its rows in set_epoch(epoch)"
+            )
+        self._changes += 1
+        batches[:] = self._fetched(ranges, plan, self._limit.skip)
+
+    def _batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         self._read_again = None
         if plan is not None and isinstance(self._order, ReplayedOrder):
             self._span = self._needed(ranges, plan.base.ledger)
@@ -428,13 +514,13 @@ class IndexedFeed(Feed):
         has_sought = self._epoch is None and epoch > 0 and isinstance(self._order, ReplayedOrder)
         self._epoch, self._newest_epoch = epoch, max(epoch, self._newest_epoch)
         if self._loader.persistent_workers:
-            return self.batches(ranges, plan)
+            return self._batches(ranges, plan)
         batches: list[Batch] = []
 
         def read(restarts: bool = True) -> None:
             if restarts and self._prefetcher is not None:
                 self._prefetcher.restart()
-            fresh = self.batches(ranges, plan)
+            fresh = self._batches(ranges, plan)
             batches[: len(fresh)] = fresh
             self._attributes = self._present_attributes()
 
@@ -443,12 +529,17 @@ class IndexedFeed(Feed):
         return batches
 
     def refresh(self) -> None:
+        if self._follow is not None:
+            self._run_follow()
         read, self._read_again = self._read_again, None
         if read is not None and self._attributes != self._present_attributes():
-            # Comparing batches is collective, and the other ranks may have seen no change.
-            agreement, self._agreement = self._agreement, None
-            read()
-            self._agreement = agreement
+            self._without_agreement(read)
+
+    def _without_agreement(self, read: Callable[[], None]) -> None:
+        """Comparing batches is collective, and the other ranks may have seen no change."""
+        agreement, self._agreement = self._agreement, None
+        read()
+        self._agreement = agreement
 
     def _present_attributes(self) -> str:
         return attributes_of([self._loader.dataset, self._loader.collate_fn])
@@ -481,7 +572,10 @@ class IndexedFeed(Feed):
 
     def _request(self, numbers: Numbers) -> _Request:
         order = self._order
-        return _Request(numbers, order.excerpt(numbers) if isinstance(order, ReplayedOrder) else None)
+        if not (self._changes or isinstance(order, ReplayedOrder)):
+            return _Request(numbers)
+        located = {number: order.locate(number) for number in numbers}
+        return _Request(numbers, Excerpt(located, order.of_batches), self._changes)
 
     def _forecast(self, plan: Plan | None) -> Iterator[_Request]:
         for numbers in self._numbers(self._upcoming(plan)):
@@ -522,7 +616,7 @@ class IndexedFeed(Feed):
 
     def skip_sample(self) -> None:
         """Note that the job accepts any data, so ``sample`` will not find out how the dataset draws."""
-        self._may_differ = True
+        self._may_differ = self._accepts_any = True
 
     def probe(self) -> dict[str, str]:
         """Hash samples at even distances in the first epoch, or all samples of a small dataset."""

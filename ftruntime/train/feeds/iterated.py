@@ -3,7 +3,8 @@ how many of their batches are trained.
 
 With ``Sharded`` data, shard s of n yields the batches of ``make(s, n)``, and then dummy batches until the
 longest shard has ended. With one loader over all data, it yields that loader's batches s, s + n, s + 2n and
-so on, counted across epochs. If that loader splits itself by rank, only the streams take turns in this way.
+so on, counted across epochs. If that loader splits itself by rank, only the streams take turns in this way,
+and a rank's share that has ended waits for the other ranks'.
 
 Both train each row once per epoch. Only the second keeps every step full, because a shard cannot know in time
 that another has ended unless it reads the same data. There, one reader passes the batches of all streams, so
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
 from ftruntime.observe import inform, say
+from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import Ledger, SampleRange
@@ -36,21 +38,29 @@ from ftruntime.train.model.replica_collectives import largest, of_first_rank, re
 
 from ._generators import Library, Seeding, present_states
 from ._markers import Markers
+from ._pass_order import PassOrder
 from ._rank_split import declared_parts, for_rank, is_split, reads_first_share, split_otherwise
 from ._shard_seeds import ShardSeeds
+from ._share_ends import ShareEnds
 from .background_reader import BackgroundReader
 from .bookmarks import Bookmarks
 from .content import fingerprint, leaves, rows, seeded
 from .feed import Batch, Feed, FeedState, Share, with_identity
 from .shard_lengths import ShardLengths
 from .shard_reader import IDLE, ShardReader
-from .shards import _SET_EPOCH, Sharded, shard_of
+from .shards import _SET_EPOCH, LoaderCopies, Sharded
 
 _AUDITED_SHARDS = 16
 _MAX_FOREIGN_READERS = 8  # for streams of absent replicas; each may have worker processes
 _MAX_CACHED_LAG = 4096  # samples; with a higher max_stream_lag, each stream gets its own reader
 _NEAR_STEPS = 3  # reading past the samples of so many steps does not count as a seek
-_ALIKE = {"own_seeds": 0, "later_seeds": 0}  # the fields of ``Seeding``, which jobs of earlier releases lack
+_GIVE_STATE = (
+    "give the dataset a state_dict() and load_state_dict() that include its buffers and random generators; "
+    "with num_workers, also install torchdata"
+)
+# Jobs of earlier releases lack these. The first two are fields of ``Seeding``. With the third, the stream
+# follows the job's seed and its order is compared. The last is 1 if the ranks' shares wait for each other.
+_OF_NEW_JOBS = {"own_seeds": 0, "later_seeds": 0, "checked": 1, "shares_wait": 0}
 
 
 class IteratedFeed(Feed):
@@ -59,6 +69,9 @@ class IteratedFeed(Feed):
 
     state: FeedState
     seeks = True
+    _seed = 0
+    _may_differ = False  # whether the job accepts data that differs between processes
+    _share_ends: ShareEnds | None = None
 
     def __init__(
         self,
@@ -86,6 +99,16 @@ class IteratedFeed(Feed):
         self._background: dict[int, BackgroundReader] = {}  # by stream
         self._cursors: dict[int, int] = {}  # roughly where each stream's reader is; the same at all ranks
 
+    def set_seeds(self, seeds: JobSeeds) -> None:
+        self._seed = seeds.order  # a stream's draws decide its order, which a branch must keep
+
+    def skip_sample(self) -> None:
+        self._may_differ = True
+
+    def begin_anew(self) -> None:
+        self.state.values = {"shards": 0, "batch": 0}
+        self._shares, self._share_ends, self._seed_warnings = 1, None, []
+
     def configure(self, config: JobConfig, ranks: int) -> JobConfig:
         """Return ``config`` with one data stream for each replica, unless the script chose a number. A hash
         of the first batch is added, so that replicas with different data cannot join."""
@@ -102,9 +125,9 @@ class IteratedFeed(Feed):
         shape |= self._order(earlier)
         self._carries = earlier is None or "carry" in earlier  # a stored job keeps the order of its rows
         saved.update(shape | {"carry": 1} if self._carries else shape)
-        saved.update({key: value for key, value in (earlier or {}).items() if key in _ALIKE})
+        saved.update({key: value for key, value in (earlier or {}).items() if key in _OF_NEW_JOBS})
         if earlier is None:
-            saved.update(_ALIKE)
+            saved.update(_OF_NEW_JOBS)
         self._stride = shape.get("stride", 1)
         self._waits = "wait" in shape
         self._announces = self._stride < self._shards
@@ -113,12 +136,29 @@ class IteratedFeed(Feed):
         self._is_new = earlier is None
         self.has_one_reader = self._stride == self._shards and config.max_stream_lag <= _MAX_CACHED_LAG
         has_repeated = self._read_first(ranks)
+        if earlier is None:
+            saved["shares_wait"] = int(self._shares > 1 and self.takes_fillers)
+        if saved.get("shares_wait"):
+            self._share_ends, self.has_one_reader = ShareEnds(), True
         if earlier is None:  # or a replica would train on data that only the owner of a shard refuses
             if not has_repeated:
                 self._check_repeats(0)
             if self._stride < self._shards:
                 self._check_repeats(1)
         return with_identity(config, f"first batch {self._identity}")
+
+    def slow_takeover(self) -> str:
+        """Return why each failure would stop a constant batch for long, or "". All ranks call it together."""
+        if self._is_whole or not largest(not self._can_seek()):
+            return ""
+        return (
+            f"{self._name} cannot seek, so after each failure the job would wait until a shard is read again "
+            f'from its start: {_GIVE_STATE}. Or give the Trainer batch="constant" to accept that wait, or '
+            'batch="elastic" to train smaller steps meanwhile'
+        )
+
+    def _can_seek(self) -> bool:
+        return self._open_shard(0, Bookmarks(None, 1)).resumes(loads=self._is_whole)
 
     def first_shape(self) -> tuple[int, ...]:
         shapes = (tuple(getattr(leaf, "shape", ())) for leaf in leaves(self._first))
@@ -143,20 +183,22 @@ class IteratedFeed(Feed):
             and dist.is_initialized()
         ):
             loader, is_known = for_rank(loader, self.part, ranks)
-            self._data = dataclasses.replace(self._data, make=partial(shard_of, loader))
-            make, alike = partial(shard_of, loader, 0, 1), self._seeding(0) and Seeding()
+            self._data = dataclasses.replace(self._data, make=LoaderCopies(loader))
+            seeding = self._seeding(0)
+            make, alike = partial(self._data.make, 0, 1), seeding and Seeding(job=seeding.job)
             reader = ShardReader(self._name, make, Bookmarks(None, 1), kept=1, seeding=alike)
             self._first, _ = reader.get(0)
             epoch = takewhile(lambda read: read[1] == 0, map(reader.get, count()))
-            if is_split((content for content, _ in epoch), self.batch, self.part, is_known, self._is_new):
+            batches, is_checked = (content for content, _ in epoch), "checked" in self.state.values
+            if is_split(batches, self.batch, self.part, is_known, self._is_new, is_checked):
                 self._shares = ranks
         elif loader is not None and (parts := declared_parts(loader)) > 1:
             raise split_otherwise(parts)
         else:
             self._read_first_shard()
         if self._is_new and (seeds := self._shard_seeds(ranks)) is not None:
-            _, own, later = seeds.choose()
-            self.state.values.update(own_seeds=int(own), later_seeds=int(later))
+            chosen = seeds.choose()
+            self.state.values.update(own_seeds=int(chosen.own), later_seeds=int(chosen.later))
             self._seed_warnings += seeds.warnings
         has_repeated = False
         if self.state.values.get("own_seeds") and (self._is_new or self._is_whole):
@@ -194,7 +236,8 @@ class IteratedFeed(Feed):
         if "own_seeds" not in values:
             return None
         loader = self.part % self._shares if self._is_whole else shard
-        return Seeding(loader, Library(values["own_seeds"]), Library(values["later_seeds"]))
+        seed = self._seed if "checked" in values else 0
+        return Seeding(loader, Library(values["own_seeds"]), Library(values["later_seeds"]), seed)
 
     def _order(self, earlier: dict[str, int] | None) -> dict[str, int]:
         """Choose how batches are divided among the data shards, and return that choice as the key of a dict.
@@ -250,7 +293,7 @@ class IteratedFeed(Feed):
         self._reread.clear()
         if self._announces:
             self._announce_end(batches)
-        if self._shares > 1 and not self._share_has_ended:
+        if self._shares > 1 and not (self._share_has_ended or self._share_ends):
             self._announce_unequal_shares()
         return batches
 
@@ -259,7 +302,7 @@ class IteratedFeed(Feed):
         return self._read(ranges, None)
 
     def _read(self, ranges: Sequence[SampleRange], ledger: Ledger | None) -> list[Batch]:
-        batches = [self._get(*first, ledger) for first in self._microbatches(ranges)]
+        batches = self._get_all(ranges, ledger)
         self._cursors.update(self._starts(ranges, ledger))
         if self.has_one_reader and ledger:
             cursors = [self._number(*cursor) for cursor in enumerate(ledger)]
@@ -269,6 +312,17 @@ class IteratedFeed(Feed):
         ]:
             self._drop(stream)
         return batches
+
+    def _get_all(self, ranges: Sequence[SampleRange], ledger: Ledger | None) -> list[Batch]:
+        while True:
+            batches = [self._get(*first, ledger) for first in self._microbatches(ranges)]
+            if not self.must_read_again():
+                return batches
+
+    def must_read_again(self) -> bool:
+        """Return whether the latest read or seek must be repeated, because it has passed the end of an epoch.
+        All ranks of the replica call it together."""
+        return self._share_ends is not None and self._share_ends.must_read_again(self._reader(0))
 
     def _get(self, stream: int, index: int, ledger: Ledger | None) -> Batch:
         number = self._number(stream, index)
@@ -340,10 +394,10 @@ class IteratedFeed(Feed):
 
     def numbered_batches(self, ranges: Sequence[SampleRange]) -> Iterator[tuple[int, int, Batch]]:
         """Yield (shard, number in the shard, batch) for each of this rank's batches, except dummy batches."""
-        for stream, index in self._microbatches(ranges):
-            number = index // (self.batch * self._share.ranks)
-            if (batch := self._get(stream, index, None)).samples:
-                yield self._shard(stream), number, batch
+        batches = self._get_all(ranges, None)
+        for (stream, index), batch in zip(self._microbatches(ranges), batches, strict=True):
+            if batch.samples:
+                yield self._shard(stream), index // (self.batch * self._share.ranks), batch
 
     def probe(self) -> dict[str, str]:
         """Return a hash of each data shard's first batch, for at most ``_AUDITED_SHARDS`` shards."""
@@ -398,9 +452,20 @@ class IteratedFeed(Feed):
         kept = self._number(0, config.max_stream_lag + _NEAR_STEPS * config.samples_per_step)
         name = self._name if self._is_whole else "shard 0 of 1"
         make, turn = partial(self._data.make, 0, 1), (part // self._shares, ranks // self._shares)
-        return ShardReader(
-            name, make, self._bookmarks(part), kept, *turn, None, self._carries, self._seeding(0)
-        )
+        marks = self._bookmarks(part)
+        return ShardReader(name, make, marks, kept, *turn, None, self._carries, **self._rules(name, 0, marks))
+
+    def _rules(self, name: str, shard: int, bookmarks: Bookmarks) -> dict[str, Any]:
+        """Return the last arguments of a reader. One without bookmarks is only a trial."""
+        loader = self.part % self._shares if self._is_whole else shard
+        compares = "checked" in self.state.values and bookmarks.places and not self._may_differ
+        folder = self._folder / f"order-{loader}" if compares and self._folder else None
+        remedy = "let it shuffle by a seeded generator, or by its epoch"
+        return {
+            "seeding": self._seeding(shard),
+            "starts": self._share_ends.starts if self._share_ends else None,
+            "order": PassOrder(name, folder, remedy) if folder else None,
+        }
 
     def _open_shard(self, shard: int, bookmarks: Bookmarks) -> ShardReader:
         make = partial(self._data.make, shard // self._stride, self._shards // self._stride)
@@ -408,9 +473,8 @@ class IteratedFeed(Feed):
         lengths = ShardLengths(self._folder_of("lengths"), self._shards, self._count)
         others = partial(lengths.of_others, shard) if self._waits else None
         turn = shard % self._stride // self._shares, self._stride // self._shares
-        return ShardReader(
-            name, make, bookmarks, self._kept, *turn, others, self._carries, self._seeding(shard)
-        )
+        rules = self._rules(name, shard, bookmarks)
+        return ShardReader(name, make, bookmarks, self._kept, *turn, others, self._carries, **rules)
 
     def _count(self, shard: int, epoch: int, begins: int, passes: int) -> Iterator[int]:
         return self._open_shard(shard, self._bookmarks(shard)).count(epoch, begins, passes)
@@ -496,11 +560,7 @@ class IteratedFeed(Feed):
                 "one are trained more often; to train each once in an epoch, begin the job with one "
                 "DataLoader over all the data, or with Sharded(wait=True) and a loop for dummy batches"
             )
-        if self._is_new and not self._open_shard(0, Bookmarks(None, 1)).resumes(loads=self._is_whole):
-            say(
-                f"{self._name} cannot seek, so a restart reads its whole epoch so far again: give "
-                "the dataset a state_dict() and load_state_dict() that include its buffers and random "
-                "generators; with num_workers, also install torchdata"
-            )
+        if self._is_new and not self._can_seek():
+            say(f"{self._name} cannot seek, so a restart reads its whole epoch so far again: {_GIVE_STATE}")
         if self._folder is None and config.replicas > 1:
             say("FTHSDP_CHECKPOINTS is not set: a restarted replica reads its shards from the start")

@@ -12,7 +12,7 @@ from ftruntime.protocol.errors import ConfigError
 class Repeated:
     """Map-style ``data`` whose batches are each trained in ``times`` steps in a row.
 
-    These steps get the same samples and the same random numbers. The job needs ``batch="constant"``.
+    These steps get the same samples and the same random numbers. The batch must not be elastic.
     """
 
     data: Any

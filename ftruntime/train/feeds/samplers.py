@@ -12,7 +12,7 @@ import torch
 from ftruntime.data.order import random_bits, shuffled
 from ftruntime.protocol.errors import ConfigError
 
-from ._sampler_shares import AllShares, all_shares, has_rank
+from ._sampler_shares import AllShares, all_shares, batches_of
 from ._whole_batches import WholeBatches
 from .content import fingerprint
 from .custom_sampler import ReplayedOrder
@@ -27,7 +27,7 @@ class Order(NamedTuple):
     name: str
     size: int
     seed: int
-    index_at: Callable[[int, int], int]
+    index_at: Callable[[int, int], int | None]
 
     @property
     def of_batches(self) -> bool:
@@ -39,10 +39,11 @@ class Order(NamedTuple):
     def epoch_of(self, number: int) -> int:
         return number // self.size
 
-    def locate(self, number: int) -> tuple[int, int]:
-        """Return the epoch and the dataset index of the job's sample ``number``."""
+    def locate(self, number: int) -> tuple[int, int | None]:
+        """Return the epoch and the dataset index of the job's sample ``number``; None for an empty place."""
         epoch, place = divmod(number, self.size)
-        return epoch, int(self.index_at(random_bits(self.seed, epoch), place))
+        index = self.index_at(random_bits(self.seed, epoch), place)
+        return epoch, None if index is None else int(index)
 
 
 def _generator_of(loader: Any) -> Any:
@@ -70,12 +71,34 @@ def order_of(loader: Any, seed: int = 0, shares: AllShares | None = None) -> Ord
     job, with ``seed`` unless it has its own. Raises ConfigError for a sampler that cannot be replayed."""
     if generator := _generator_of(loader):
         seed = generator.initial_seed()
-    sampler = loader.sampler
+    sampler = sampler_of(loader)
+    if sampler is loader.batch_sampler:
+        return ReplayedOrder(sampler if shares is None else shares, loader.dataset, seed, of_batches=True)
+    if (order := known_order(sampler, seed)) is not None:
+        return order
+    whole = whole_batches_of(loader)
+    return ReplayedOrder(sampler if shares is None else shares, loader.dataset, seed, False, whole)
+
+
+def sampler_of(loader: Any) -> Any:
+    """Return the loader's batch sampler if it is the script's own, and otherwise its sampler."""
     batches = loader.batch_sampler
-    if batches is not None:
-        if _library_class(batches) != "BatchSampler":
-            return ReplayedOrder(batches if shares is None else shares, loader.dataset, seed, of_batches=True)
-        sampler = batches.sampler
+    if batches is None:
+        return loader.sampler
+    return batches.sampler if _library_class(batches) == "BatchSampler" else batches
+
+
+def whole_batches_of(loader: Any) -> WholeBatches | None:
+    """Return the layout that keeps the batches of the script's own sampler, or of its list of indices."""
+    sampler, batches = sampler_of(loader), loader.batch_sampler
+    if batches is None or batches is sampler or batches.batch_size == 1:
+        return None
+    is_own = not (_library_class(sampler) or isinstance(sampler, range))
+    return WholeBatches(0, batches.batch_size, bool(batches.drop_last)) if is_own else None
+
+
+def known_order(sampler: Any, seed: int, layout: WholeBatches | None = None) -> Order | None:
+    """Return the order of one of torch's samplers, or of a list with this ``layout``, and else None."""
     match _library_class(sampler):
         case "SequentialSampler":
             return _listed(range(len(sampler)), seed, shuffle=False)
@@ -90,20 +113,16 @@ def order_of(loader: Any, seed: int = 0, shares: AllShares | None = None) -> Ord
         case "WeightedRandomSampler":
             name = f"weighted {fingerprint([sampler.weights, sampler.replacement])}"
             return Order(name, len(sampler), seed, _Weighted(sampler))
-    if isinstance(sampler, list | tuple | range):
-        return _listed(sampler, seed, shuffle=False)
-    whole = None
-    if batches is not None and batches.batch_size > 1 and has_rank(sampler):
-        whole = WholeBatches(0, batches.batch_size, bool(batches.drop_last))
-    return ReplayedOrder(sampler if shares is None else shares, loader.dataset, seed, False, whole)
+    if not isinstance(sampler, list | tuple | range):
+        return None
+    if layout is not None:
+        sampler = layout.places(layout.kept(batches_of(list(sampler), layout.batch)), 0)
+    return _listed(sampler, seed, shuffle=False)
 
 
 def seed_advice(loader: Any) -> str:
     """Return a sentence for an error about another order, if the script chooses the seed of that order."""
-    batches = loader.batch_sampler
-    sampler = loader.sampler if batches is None else batches
-    if _library_class(sampler) == "BatchSampler":
-        sampler = sampler.sampler
+    sampler = sampler_of(loader)
     name = type(sampler).__name__
     if hasattr(sampler, "sampler"):
         name += f" or its {type(sampler.sampler).__name__}"
@@ -140,7 +159,7 @@ def _uniform(indices: Sequence[int], key: int, place: int) -> int:
 
 class _Weighted:
     def __init__(self, sampler: Any) -> None:
-        self.weights = sampler.weights.cpu()
+        self.weights = torch.as_tensor(sampler.weights).cpu()
         self.size = len(sampler)
         self._replacement = sampler.replacement
         needed = 1 if self._replacement else self.size

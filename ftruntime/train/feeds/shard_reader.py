@@ -5,15 +5,16 @@ from __future__ import annotations
 import copy
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 
 from ._generators import ALIKE, Seeding
+from ._pass_order import COMPARED_OFFSETS, PassOrder
 from ._passes import END, Passes
 from .bookmarks import NO_PAST, Bookmark, Bookmarks, Past
 from .content import fingerprint
@@ -21,6 +22,14 @@ from .damage import STORAGE_PAUSES_S, SampleError, is_storage_error
 
 _PROGRESS_SECONDS = 10.0
 IDLE: Final = ...  # in place of a batch, while a shard waits for longer ones; copying it keeps it the same
+
+
+class EpochPosition(NamedTuple):
+    """A reader's ``epoch`` and the number of its first batch. ``length`` is 0 until the loader has ended."""
+
+    epoch: int
+    begins: int
+    length: int
 
 
 class ShardReader:
@@ -33,6 +42,8 @@ class ShardReader:
                     its batches are ``IDLE``, so that all shards begin the next epoch at the same number
     carries:        whether a loader keeps its state from one epoch to the next (``Passes``)
     seeding:        how the global generators are seeded for it (``Passes``)
+    starts:         ``ShareEnds.starts``, if the loader is a rank's share that waits for the other ranks'
+    order:          compares the loader's batches with those that other processes have read
     length:         the number of batches in the first epoch that this reader has seen end, or 0 until then
     """
 
@@ -50,7 +61,13 @@ class ShardReader:
         others: Callable[[int, int, int, int], Iterator[int]] | None = None,
         carries: bool = True,
         seeding: Seeding | None = ALIKE,
+        starts: Mapping[int, int] | None = None,
+        order: PassOrder | None = None,
     ) -> None:
+        self._starts = starts
+        self._order = order
+        self._ended_at = 0  # the offset at which the loader has ended
+        self._marked = 0, 0  # the epoch of the last bookmark that was sought, and the number that begins it
         self._seeding = seeding
         self._carries = carries
         self._others = others
@@ -69,6 +86,27 @@ class ShardReader:
     @property
     def past(self) -> Past:
         return self._passes.past
+
+    @property
+    def position(self) -> EpochPosition:
+        length = 0 if self._longer is None else self._ended_at
+        return EpochPosition(self._epoch, self._number - self._offset, length)
+
+    def leave_ended_epoch(self) -> bool:
+        """Take back the dummy batches that ``starts`` now puts into a later epoch. Return whether any did."""
+        starts = self._starts or {}
+        epoch = min((one for one in starts if one > self._epoch), default=None)
+        if self._longer is None or epoch is None or starts[epoch] >= self._number:
+            return False
+        if epoch == self._epoch + 1:
+            self._offset -= self._number - starts[epoch]
+            self._number = starts[epoch]
+            self._recent = {number: batch for number, batch in self._recent.items() if number < self._number}
+        else:  # another rank had a later bookmark
+            self._passes.end()
+            passes = self.past.passes and self.past.passes + epoch - self._epoch - 1
+            self._rewind(starts[epoch], epoch, past=Past(passes))
+        return True
 
     def stop_pinning(self) -> None:
         """Build loaders without ``pin_memory`` from now on, and go back to the start."""
@@ -158,6 +196,7 @@ class ShardReader:
     def _read_up_to(self, mark: Bookmark) -> Iterator[None]:
         """Go to ``mark`` without its state, and verify its batch. Raises ConfigError."""
         begins = mark.number - mark.offset
+        self._marked = mark.epoch, begins
         is_on_the_way = self.past.passes and self._epoch + 1 == mark.epoch
         if self._epoch < mark.epoch and not is_on_the_way:
             self._rewind(begins, mark.epoch, past=mark.past)
@@ -244,8 +283,12 @@ class ShardReader:
             self._passes.end()
             self._longer = None
             return self._next(save)
-        elif due:
-            self._bookmarks.save(self._bookmark(state, content))
+        else:
+            # After a state was loaded, rare draws in a worker may differ although the order is the same.
+            if self._offset in COMPARED_OFFSETS and save and self._order and not self._passes.is_resumed:
+                self._order.compare(self._epoch, self._offset, content)
+            if due:
+                self._bookmarks.save(self._bookmark(state, content))
         self._advance(content)
         return content
 
@@ -272,7 +315,10 @@ class ShardReader:
             begins = self._number - self._offset
             ended = self._epoch, begins, self._offset, self.past.passes
             self._longer = self._others(*ended) if self._others else iter(())
-            self._longest = 0
+            self._longest, self._ended_at = 0, self._offset
+        if self._starts is not None:
+            marked = self._marked[1] if self._marked[0] == self._epoch + 1 else math.inf
+            return self._number < self._starts.get(self._epoch + 1, marked)
         if self._longest <= self._offset:
             self._longest = next((length for length in self._longer if length > self._offset), 0)
         return self._longest > self._offset

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import copy
+import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Any
 
+import numpy as np
+import torch
 from torch.utils.data import DataLoader
 
 from ftruntime.protocol.errors import ConfigError
 
 from .workers import tie_workers
 
+_GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _SET_EPOCH = (
     "set_epoch is called only on the loader, its dataset and its samplers, so attach any other, as in "
     "loader.set_epoch = shared_epoch.set_value"
@@ -66,7 +70,26 @@ def is_from(dataset: object, *packages: str) -> bool:
     return any(kind.__module__.partition(".")[0] in packages for kind in type(dataset).__mro__)
 
 
-def shard_of(loader: DataLoader[Any], shard: int, shards: int) -> Iterable[Any]:
+class LoaderCopies:
+    """Makes the shards of one ``loader`` over all data, each with the generators that the first one had.
+
+    The script may draw from the same generators in only one replica, as when its validation loader has them.
+    """
+
+    def __init__(self, loader: DataLoader[Any]) -> None:
+        self._loader = with_dataset(loader, loader.dataset)
+        self._generators: list[tuple[Any, Any]] | None = None  # of the dataset, each with its first copy
+
+    def __call__(self, shard: int, shards: int) -> Iterable[Any]:
+        copied = {id(own): copy.deepcopy(first) for own, first in self._generators or ()}
+        made = _shard_of(self._loader, shard, shards, copied)
+        if self._generators is None:
+            originals = copied.get(id(copied), ())  # where ``deepcopy`` keeps them alive
+            self._generators = [(one, copy.deepcopy(one)) for one in originals if type(one) in _GENERATORS]
+        return made
+
+
+def _shard_of(loader: DataLoader[Any], shard: int, shards: int, copied: dict[int, Any]) -> Iterable[Any]:
     """Return an iterable over one shard of ``loader``, whose iterable dataset is not split yet.
 
     Only jobs of earlier releases ask for more than one shard. Their shards may have unequal lengths.
@@ -75,7 +98,7 @@ def shard_of(loader: DataLoader[Any], shard: int, shards: int) -> Iterable[Any]:
         from datasets.distributed import split_dataset_by_node
 
         return with_dataset(loader, split_dataset_by_node(loader.dataset, shard, shards))
-    whole = copy_of(loader, {})
+    whole = copy_of(loader, copied)
     tie_workers(whole.dataset)  # it may be a WebLoader
     if shards > 1:
         tie_workers(whole)

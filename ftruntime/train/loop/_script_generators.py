@@ -17,6 +17,7 @@ from ftruntime.train.state.seeds import saved_random_state
 
 from .steps import Steps
 
+_LOOP_SEEDS: Final = 1 << 56  # ``seed_all`` sets none above this, unlike a script with a hash or time_ns()
 _BORROWER: Final = "_fthsdp_generators"  # an attribute of the thread, since simulated processes share modules
 
 
@@ -49,7 +50,7 @@ class ScriptGenerators:
         """Restore the script's state. Unless the loop's end is noticed ``at_once``, the script may have gone
         on, so that this overwrites neither a newer seed of the script nor the state of a later loop."""
         is_borrower = _borrower() is self
-        if at_once or (is_borrower and torch.initial_seed() >= SYSTEM_SEED):
+        if at_once or (is_borrower and SYSTEM_SEED <= torch.initial_seed() < _LOOP_SEEDS):
             self._restore()
         if is_borrower:
             vars(threading.current_thread())[_BORROWER] = self._outer

@@ -2,7 +2,8 @@
 
 A seek that takes longer than ``PATIENCE_S`` pauses the replica, as ``job.pause()`` does: no timeout ends it,
 and the other replicas train on. They wait only if a constant batch would make them seek too, or if this
-replica reads too slowly to ever catch up with them.
+replica reads too slowly to ever catch up with them. Such a constant batch also waits for ``job.pause()``,
+because taking over the replica's shards could cost more than the whole pause.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from ftruntime.limits import hang_seconds
 from ftruntime.observe import inform
 from ftruntime.protocol.events import Reading
 from ftruntime.protocol.head import Head
-from ftruntime.protocol.ledger import Ledger
+from ftruntime.protocol.ledger import Ledger, SampleRange
 from ftruntime.protocol.plan import beginning
 from ftruntime.train.feeds.indexed import IndexedFeed
 from ftruntime.train.feeds.iterated import IteratedFeed
@@ -67,7 +68,7 @@ class Seeker:
                 self._pauses = 0
             else:
                 with self._paused_if_slow():
-                    self._run(self._feed.seek(work.ranges, ledger))
+                    self._seek(work.ranges, ledger)
                 work.began_s = time.monotonic()  # it has not computed slowly
             if work.plan is not None and not (self._is_needed or self._feed.has_one_reader):
                 assert isinstance(self._feed, IteratedFeed)
@@ -87,7 +88,7 @@ class Seeker:
                 self._next_ledger(head) if gains and (head := self._head()) else ()
             ):
                 began_s = time.monotonic()
-                self._run(self._feed.seek(self._feed.own_ranges(ledger), ledger), is_optional=True)
+                self._seek(self._feed.own_ranges(ledger), ledger, is_optional=True)
                 took_s = time.monotonic() - began_s
                 last_s, gains = took_s, SLICE_S < took_s < last_s
 
@@ -105,7 +106,14 @@ class Seeker:
         head = None if leader is None else leader.session.client.head
         return None if head is None or head.finished else head
 
-    def _run(self, seek: Iterator[None], is_optional: bool = False) -> None:
+    def _seek(self, ranges: Sequence[SampleRange], ledger: Ledger | None, is_optional: bool = False) -> None:
+        feed = self._feed
+        while self._run(feed.seek(ranges, ledger), is_optional):
+            if not (isinstance(feed, IteratedFeed) and feed.must_read_again()):
+                return
+
+    def _run(self, seek: Iterator[None], is_optional: bool) -> bool:
+        """Return whether all ranks have arrived."""
         watchdogs = [driver.watchdog for driver in self._drivers]
         progress: int = _Progress.SEEKING
         while progress == _Progress.SEEKING:
@@ -120,6 +128,7 @@ class Seeker:
             for watchdog in watchdogs:
                 watchdog.paused = was_paused
             self._note_progress()
+        return progress == _Progress.ARRIVED
 
     def _note_progress(self) -> None:
         for driver in self._drivers:
@@ -163,7 +172,7 @@ class Seeker:
         self._report(self._reading.readers)
 
     def _report(self, readers: tuple[int, ...] | None, awaited: bool = False) -> None:
-        if (event := Reading(readers, awaited)) != self._reading:
+        if (event := Reading(readers, awaited or self._is_needed)) != self._reading:
             self._reading = event
             for driver in self._drivers:
                 driver.loop.call(partial(driver.handle, event))

@@ -3,14 +3,15 @@
     the start                                         its seeds
     ------------------------------------------------  ---------------------------------------------
     continues its job                                 the job's
-    begins a later phase                              the job's, or another that was chosen by hand
-    begins a job                                      the script's
+    begins a later phase                              the job's, or one that the script has set for it
+    begins a job                                      the script's, or without one torch's random seed
     begins a job again that has saved nothing         the job's, or the script's after an edit
     begins with another job's checkpoint              that job's
     does so with a seed that was changed on purpose   that job's order, and the script's other draws
 
 A branch keeps the order because it begins within an epoch, where another would repeat and skip samples.
 Replicas that begin together agree through ``starts/seeds-KEY/N/seeds.json`` in the folder of checkpoints.
+Without that folder, they take no seed that may be the system's, and the store admits only equal ones.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.script_inputs import CHOSEN_SEED, SYSTEM_SEED
 from ftruntime.train.membership.standalone import launched
 
+from .phases import Phase
 from .resumption import Resumption
 
 FIRST_REPLICA_S: Final = 30.0  # the longest wait for the seed of replica 0
@@ -41,7 +43,7 @@ OTHER_ZERO: Final = SYSTEM_SEED  # the seed 0 of a branch whose parent has ignor
 
 
 def script_seed(program: Program) -> int | None:
-    """Return the seed that the script has set, or None. torch adds 2**64 to a negative one."""
+    """Return the script's seed, or None if it may be the system's. torch adds 2**64 to a negative one."""
     return program.seed if min(program.seed, (1 << 64) - program.seed) < SYSTEM_SEED else None
 
 
@@ -55,26 +57,24 @@ def choose_seeds(
     resumption: Resumption,
     own: Program,
     order_seed: Callable[[int], int],
-    is_later_phase: bool,
+    phase: Phase,
 ) -> JobSeeds:
     """Return the job's seeds. Only rank 0 of a replica calls it. Raises ConfigError."""
-    run, config = resumption.predecessor, resumption.config
+    run, config, is_later_phase = resumption.predecessor, resumption.config, bool(phase.earlier)
     if run is None and (resumption.found.head is not None or config.origin.ledger):
         return JobSeeds()  # its release has stored no settings
-    if me.checkpoints is None and launched():  # nothing would tell a restart the first seed
-        if script_seed(own) and not me.replica and (run is None or has_other_seed(own, run)):
-            say(f"FTHSDP_CHECKPOINTS is not set, so the seed {own.seed} changes neither order nor dropout")
+    if me.checkpoints is None and launched() and script_seed(own) is None:
         return JobSeeds() if run is None else JobSeeds.of(run.config)
     if run is not None and resumption.continues:
         seeds = JobSeeds.of(run.config)
     else:
-        seeds = _of_phase(own, run) if run and is_later_phase else _proposed(own, run, me.begin_with)
+        seeds = _of_phase(own, run, phase) if run and is_later_phase else _proposed(own, run, me.begin_with)
         parent = JobSeeds.of(run.config) if run and me.begin_with and not is_later_phase else None
         if parent is None:
             seeds = seeds._replace(order=order_seed(seeds.order))
         if me.checkpoints is not None and me.replicas > 1:
             seeds = _agreed(me, me.checkpoints, resumption.job_id, config, seeds)
-        if parent not in (None, seeds) and not me.replica:
+        if parent not in (None, seeds) and script_seed(own) is not None and not me.replica:
             say(
                 f"the seed {own.seed} changes this branch's augmentation, dropout and noise, but not its "
                 "order of samples: for another order, give the loader a generator="
@@ -92,22 +92,24 @@ def _ignores_its_seed(run: Run) -> bool:
     return not JobSeeds.of(run.config).draws and bool(script_seed(run.program or Program()))
 
 
-def _of_phase(own: Program, run: Run) -> JobSeeds:
+def _of_phase(own: Program, run: Run, phase: Phase) -> JobSeeds:
     """Return the seeds for the phase after ``run``, which may be the next trial of a loop over seeds."""
-    if has_other_seed(own, run) and own.seed < CHOSEN_SEED and not _ignores_its_seed(run):
+    is_chosen = own.seed != phase.last_seed or (has_other_seed(own, run) and own.seed < CHOSEN_SEED)
+    if is_chosen and not _ignores_its_seed(run):
         return JobSeeds(own.seed, own.seed)
     return JobSeeds.of(run.config)
 
 
 def _proposed(own: Program, run: Run | None, base: Path | None) -> JobSeeds:
     """Return the seeds for a job that replaces ``run``, or that branches from its checkpoint ``base``."""
-    seed = script_seed(own) or 0
+    seed = own.seed
     if run is None:
         return JobSeeds(seed, seed)
     kept, is_edited = JobSeeds.of(run.config), bool(own.edits(run.program or own))
     if base is None:
         return JobSeeds(seed, seed) if is_edited else kept
-    if not (has_other_seed(own, run) and (is_edited or seed < CHOSEN_SEED)):
+    is_other = has_other_seed(own, run) or (script_seed(own) is None and seed != (run.program or own).seed)
+    if not (is_other and (is_edited or seed < CHOSEN_SEED)):
         return kept
     is_of_a_replica = any(one.seed == seed for one in noted_weights(base.parent).values())
     draws = OTHER_ZERO if not seed and _ignores_its_seed(run) else seed
@@ -116,9 +118,10 @@ def _proposed(own: Program, run: Run | None, base: Path | None) -> JobSeeds:
 
 def _agreed(me: Environment, checkpoints: Path, job_id: str, config: JobConfig, own: JobSeeds) -> JobSeeds:
     """Return the seeds that were noted first. Replica 0 gets a lead, or the model of a script with
-    ``seed + replica`` would depend on which process starts faster."""
+    ``seed + replica`` would depend on which process starts faster. The system's seeds are all as good."""
     key = zlib.crc32(repr((job_id, me.token, config.replaces, config.origin)).encode())
-    lead_s = min(config.timeouts.start_grace, FIRST_REPLICA_S) if me.replica and any(own) else 0.0
+    waits = me.replica and script_seed(Program(seed=own.draws))
+    lead_s = min(config.timeouts.start_grace, FIRST_REPLICA_S) if waits else 0.0
     deadline_s = time.monotonic() + lead_s
     try:
         mark = partial(mark_start, checkpoints / "starts" / f"seeds-{key:08x}", me)

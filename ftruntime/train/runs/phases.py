@@ -56,9 +56,13 @@ class Phase:
     end:      the final checkpoint of this phase if the job has finished it, and otherwise None
     is_new:   whether the job has finished the previous phase and not yet begun this one
     is_main:  whether this rank exports a finished phase's model, and has yet to reach the next Trainer
+    seed:     torch's seed when this process made the Trainer, and ``last_seed`` when it made the one before
     """
 
-    def __init__(self, me: Environment, earlier: tuple[PhaseEnd, ...] = ()) -> None:
+    seed = 0
+
+    def __init__(self, me: Environment, earlier: tuple[PhaseEnd, ...] = (), last_seed: int = 0) -> None:
+        self.last_seed = last_seed
         self._me = me
         self.earlier = earlier
         self.end: PhaseEnd | None = None
@@ -182,7 +186,7 @@ class Phase:
             with contextlib.suppress(OSError):  # at worst a later life exports again
                 durable(folder / MAIN_IS_THROUGH)
         if self.end is not None:
-            return Phase(me, (*self.earlier, end))
+            return Phase(me, (*self.earlier, end), self.seed)
         write_failure(FailureRecord(end.step, NEXT_PHASE, f"it begins phase {self.number + 1}"))
         largest(0)  # a barrier: the launcher ends all ranks when the first one exits
         if me.position == 0:

@@ -66,7 +66,7 @@ from ftruntime.observe import inform, say
 from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check, setting_of
-from ftruntime.protocol.description import LAYOUT, Program, packed, some
+from ftruntime.protocol.description import LAYOUT, Program, differing, packed, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import remedy_for_unreadable, saved_step
 from ftruntime.protocol.head import Head
@@ -114,7 +114,8 @@ class Resumption:
 
     ``config`` is ``requested``, amended by the settings that the job imposes. ``joins`` says whether the
     process joins an existing run, and ``stateless`` whether it does so without that run's initial state. If
-    ``program`` is None, a job is begun without looking for an existing one. Every method raises ConfigError.
+    ``program`` is None, a job is begun without looking for an existing one. With ``keeps_batch``, a stored
+    job's ``batch`` replaces the requested one. Every method raises ConfigError.
     """
 
     def __init__(
@@ -126,7 +127,9 @@ class Resumption:
         program: ScriptProgram | None,
         phase: Phase,
         needed_feed: frozenset[str] = frozenset(),
+        keeps_batch: bool = False,
     ) -> None:
+        self._keeps_batch = keeps_batch
         self._me = me
         self._needed_feed = needed_feed  # see ``FeedState.needed``
         self._phase = phase
@@ -158,6 +161,7 @@ class Resumption:
             self._locate_phase()
             if phase.end is None and not phase.is_new:
                 self._start()
+                self.config = self._with_batch_of(self._previous, self.config)
         except BadCheckpoint as error:
             raise ConfigError(f"the job cannot continue: {error}") from None
         if looks and me.checkpoints is not None and (head is None or run is not None):
@@ -184,7 +188,11 @@ class Resumption:
 
     def as_requested(self) -> Run:
         """Return the script's own settings, without those that the job imposes."""
-        return Run(self._requested, self._script.values, program=self._program.own if self._program else None)
+        config = self._with_batch_of(self.predecessor, self._requested)
+        return Run(config, self._script.values, program=self._program.own if self._program else None)
+
+    def _with_batch_of(self, run: Run | None, config: JobConfig) -> JobConfig:
+        return replace(config, batch=run.config.batch) if run and self._keeps_batch else config
 
     def newest_saved(self) -> tuple[int, Ledger, Path | None]:
         """Return the step, the ledger and the path of the stored state from which the job would go on."""
@@ -387,9 +395,8 @@ class Resumption:
         return folder_of(self._me.checkpoints, beginning(config).lineage)
 
     def _changes(self, run: Run, least: Scope = Scope.OWN) -> list[Change]:
-        found = config_changes(run.config, self._requested) + script_changes(
-            run.script or {}, self._script.values
-        )
+        found = config_changes(run.config, self._with_batch_of(run, self._requested))
+        found += script_changes(run.script or {}, self._script.values)
         return [change for change in found if change.kind >= least]
 
     def _constants(self, run: Run | None) -> list[str]:
@@ -626,7 +633,8 @@ class Resumption:
         if me.position == 0:
             verb = "continues" if own else "begins"
             inform(f"replica {me.replica}: the job {verb} at step {step}, from {path}")
-        self._announce(([] if run is None else config_changes(run.config, self._requested)) + edits)
+        config = self._with_batch_of(run if own else None, self._requested)
+        self._announce(([] if run is None else config_changes(run.config, config)) + edits)
         if constants and me.position == 0:
             inform(f"replica {me.replica}: the job takes the script's new values of buffer {some(constants)}")
 
@@ -737,6 +745,17 @@ class Resumption:
             raise ConfigError(f"{OTHER_ORDER}. {advice}{OTHER_DATA}")
         if run.program is not None:
             self._program.refuse_other_data(run.program, self._found.programs, self._found.running)
+
+    def has_other_data(self, data_digest: str | None) -> bool:
+        """Return whether a branch's parent is known to have trained other samples, or in another order."""
+        theirs, path = self._source.program if self._source else None, self._source_path
+        if self._program is None or theirs is None or path is None:
+            return False
+        if data_digest and theirs.order.strip("0") and not theirs.order.endswith(data_digest):
+            return True  # zeros stand for any data
+        replicas = at_first_rank(self._me.position, lambda: noted_weights(path.parent))
+        varies = any(differing(one.data, theirs.data) for one in replicas.values())  # by its augmentation
+        return not varies and bool(differing(self._program.own.data, theirs.data))
 
     @property
     def branched_at(self) -> int:

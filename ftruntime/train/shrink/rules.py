@@ -105,7 +105,9 @@ def rules_of(script: Script, config: JobConfig, dim: Dim, shardings: Mapping[str
     if along_tp and not script.given.warm_up:
         raise ConfigError("warm_up is False, so gradients cannot be checked on a smaller 'tp': leave it out")
     if not along_tp and isinstance(script.feed, SourceFeed) and config.batch == "constant":
-        raise ConfigError("a source cannot deal a constant batch to fewer ranks: use a map-style dataset")
+        raise ConfigError(
+            'a source cannot deal a constant batch to fewer ranks: give batch="elastic", or a DataLoader'
+        )
     counts = list(range(-(-axis.size // 2), axis.size))
     is_one_group = along_tp and axis.size == script.layout.ranks
     padded = _counts_with_padding(script, shardings, axis, counts) if is_one_group else []
