@@ -76,6 +76,7 @@ if __name__ == "__main__":
         metrics=["inner"],
         buffers={"worker.*": "local"},  # a restart may reset them
         after_update=report,
+        batch="elastic",  # no replica makes an absent one's inner steps
         config={"lr_scaling": "none"},
         warm_up=False,  # no replica could repeat another's step, which depends on its inner optimizer
     )

@@ -31,7 +31,7 @@ def evaluate_and_save(number):
     torch.save(model.state_dict(), args.out)
 
 
-job = Trainer(model, optim, data=loader, accumulation=args.accum, lr=get_lr, max_norm=1.0, batch="constant")
+job = Trainer(model, optim, data=loader, accumulation=args.accum, lr=get_lr, max_norm=1.0)
 for step in job.steps(until=args.steps):
     if step.due(every=args.eval_every):
         evaluate_and_save(step.number)

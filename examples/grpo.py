@@ -63,9 +63,7 @@ policy = Policy()
 reference = copy.deepcopy(policy).requires_grad_(False)
 optimizer = torch.optim.AdamW(policy.parameters(), lr=0.01)
 loader = DataLoader(torch.randint(DIGITS, (2000, LENGTH)), batch_size=16, shuffle=True)
-job = Trainer(
-    policy, optimizer, loader, batch="constant", max_norm=1.0, metrics=["reward"], after_update=report
-)
+job = Trainer(policy, optimizer, loader, max_norm=1.0, metrics=["reward"], after_update=report)
 for step in job.steps(until=STEPS):
     for batch in step:
         prompts = batch.repeat_interleave(GROUP, 0)

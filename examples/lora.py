@@ -57,9 +57,7 @@ def export(writes):
         model.save_pretrained(args.out, state_dict=state, save_embedding_layers=False)
 
 
-job = Trainer(
-    model, optimizer, data=loader, scheduler=scheduler, max_norm=1.0, batch="constant", after_update=log
-)
+job = Trainer(model, optimizer, data=loader, scheduler=scheduler, max_norm=1.0, after_update=log)
 for step in job.steps(until=args.steps):
     if step.number and step.due(every=args.export_every):
         with job.pause():

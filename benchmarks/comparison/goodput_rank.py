@@ -47,8 +47,8 @@ def record(name: str, *fields: object) -> None:
         file.write(json.dumps(fields) + "\n")
 
 
-def committed(step: int, replicas: int) -> None:
-    record("commits", time.monotonic(), step, replicas / SETTINGS["replicas"])
+def committed(step: int, replicas: int, is_whole: bool = False) -> None:
+    record("commits", time.monotonic(), step, replicas / SETTINGS["replicas"], is_whole)
     if wandb.run is not None:
         wandb.log({"step": step, "replicas": replicas})
 
@@ -66,7 +66,7 @@ def with_fthsdp(model: nn.Module, optimizer: torch.optim.Optimizer, texts: Any) 
         optimizer,
         torch.utils.data.DataLoader(texts, ROWS),
         save_every=SETTINGS["save_every"],
-        after_update=lambda update: committed(update.step, update.replicas) if update.is_main else None,
+        after_update=lambda update: committed(update.step, update.replicas, True) if update.is_main else None,
         config={"catch_up": {"mode": "zeros"}},  # the default on GPUs
     )
     for step in job.steps(until=10**6):

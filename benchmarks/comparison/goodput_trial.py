@@ -47,11 +47,12 @@ class Commit(NamedTuple):
     at_s: float
     step: int
     share: float  # of the replicas
+    is_whole: bool = False  # whether they have trained the samples of the others too
 
 
 def lost_s(commits: list[Commit], step_s: float) -> float:
     """Return the time between the first commit and the last, less the training that remains of it."""
-    shares = {commit.step: commit.share for commit in commits if commit.step > commits[0].step}
+    shares = {one.step: 1 if one.is_whole else one.share for one in commits if one.step > commits[0].step}
     return commits[-1].at_s - commits[0].at_s - step_s * sum(shares.values())
 
 

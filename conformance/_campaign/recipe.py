@@ -101,7 +101,7 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     cluster: str = "local"
     habit: str = "none"
     replicas: int = 2
-    batch: str = "elastic"
+    batch: str = "constant"
     accumulation: int = 1
     schedule: str = "constant"
     max_norm: float = 0.0

@@ -29,7 +29,7 @@ from ftruntime.train.state import _split_step
 from . import parts
 from .data import data_arguments, draw
 from .noise import NoisyKernels
-from .recipe import BATCH, EXPORTED, Recipe
+from .recipe import BATCH, EXPORTED, SHARDS, Recipe
 from .shared import SharedValues
 from .state import ScriptState
 from .unsaved import UnsavedHabits
@@ -83,9 +83,11 @@ class Script:
         objects |= {"shared": self._shared.arrived} if recipe.has("shares") else {}
         has_hook = state.has_after_hook or recipe.has("metrics", "shares", "early_stop")
         metrics = ("power", "target", "draw", "drawn") * recipe.has("metrics")
+        cannot_seek = recipe.has(*SHARDS) and not recipe.has("bookmarked")
+        is_default = recipe.batch == "constant" and not (cannot_seek or recipe.has("own_gradients"))
         return data_arguments(recipe, submission) | {
             "optimizer": optimization.optimizers if recipe.optimizer == "two" else optimization.optimizers[0],
-            "batch": recipe.batch,
+            "batch": None if is_default else recipe.batch,
             "lr": optimization.rates if optimization.has_function else None,
             "scheduler": optimization.schedulers or None,
             "max_norm": recipe.max_norm,

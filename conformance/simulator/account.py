@@ -146,7 +146,9 @@ class Account:
             total_s += limit_s + cost.stalls * charge.lasts_s
             total_s += costs.catch_up_stall_s(history, self.has_taken_over)
             later = (one.cost for one in self.charges if charge.at_s < one.at_s < charge.over_s)
-            if cost.is_silent and any(one.restarts or one is costs.PAUSE for one in later):
+            if cost.is_silent and any(
+                one.restarts or one in (costs.PAUSE, costs.SHARDED_PAUSE) for one in later
+            ):
                 total_s += costs.SECOND_FAULT_S
         return total_s
 

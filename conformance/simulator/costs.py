@@ -116,6 +116,7 @@ STORE_LOSS: Final = Cost("the store loses its data", 40, 40, 40)
 LAUNCHER_OUTAGE: Final = Cost("the launcher is down", 0, 2, 2, waits=1)
 STORAGE_OUTAGE: Final = Cost("the checkpoint storage is down or slow", 0, 5, 5, waits=2)
 PAUSE: Final = Cost("`job.pause()`", 1, 1, 1, waits=1)
+SHARDED_PAUSE: Final = PAUSE._replace(fault="the same with `Sharded` data and a constant batch", stalls=1)
 ROLLBACK: Final = Cost("`tell go-back`, or a damaged checkpoint", 0, 15, 15, Loss.GIVEN_UP)
 UNHEARD_EXIT: Final = Cost("a replica exits without the store's knowledge", 0, 120, 120)
 
@@ -138,6 +139,7 @@ TABLE: Final = (
     LAUNCHER_OUTAGE,
     STORAGE_OUTAGE,
     PAUSE,
+    SHARDED_PAUSE,
     ROLLBACK,
     UNHEARD_EXIT,
     LAUNCH,

@@ -102,7 +102,8 @@ class Probe:
         """Take the time of an evaluation, which is that of two steps unless a fault gives another."""
         seconds, self.rank.evaluation_s = self.rank.evaluation_s or 2 * self.history.step_s, 0.0
         if self.rank.position == 0:
-            self._judge.faults.charge(costs.PAUSE, [self.rank.replica], seconds, [self.rank], seconds)
+            cost = costs.SHARDED_PAUSE if "shards" in self.history.habits else costs.PAUSE
+            self._judge.faults.charge(cost, [self.rank.replica], seconds, [self.rank], seconds)
             self._judge.account.unsaveable_s += seconds
         self.rank.is_paused = True
         self._work(seconds)

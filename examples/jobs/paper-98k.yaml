@@ -14,6 +14,9 @@ model:
 layout:
   replicas: 12              # of 8,192 GPUs each
 
+runtime:
+  batch: elastic            # as published: steps are smaller while a replica is away
+
 failures:
   mtbf_minutes: 18
   restart_seconds: 600      # a replica is away for ten minutes, as published

@@ -13,7 +13,7 @@ model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 8)).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=4)
 
-job = Trainer(model, optimizer, loader, scheduler=scheduler, save_every=2, batch="constant")
+job = Trainer(model, optimizer, loader, scheduler=scheduler, save_every=2)
 for step in job.steps(until=12):
     for x in step:
         step.backward((model(x) - x).square().mean())

@@ -15,4 +15,4 @@ from benchmarks.comparison.goodput_trial import Commit, lost_s
     ],
 )
 def test_lost_time_with_steps_of_two_seconds(later, seconds):
-    assert lost_s([Commit(0, 5, 1), *map(Commit._make, later)], 2) == seconds
+    assert lost_s([Commit(0, 5, 1), *(Commit(*one) for one in later)], 2) == seconds

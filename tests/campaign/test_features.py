@@ -95,7 +95,7 @@ def subclasses(kind):
 
 
 def test_every_way_to_feed_data_is_in_a_job_with_each_kind_of_batch(arguments):
-    data = [(given["data"], given["batch"]) for given in arguments]
+    data = [(given["data"], given["batch"] or "constant") for given in arguments]
     inner = [getattr(each, "dataset", None) for each, _ in data]
     inner += [part.dataset for each in inner for part in getattr(each, "datasets", ())]
     offered = {getattr(feeds, name) for name in feeds.__all__}

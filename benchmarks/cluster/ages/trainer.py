@@ -133,7 +133,8 @@ if __name__ == "__main__":
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     # The others wait for a replica that restarts, so that ages are exact.
     config = {"min_replicas": int(os.environ["FTHSDP_REPLICAS"]), "milestone_every": milestone_every}
-    job = Trainer(model, optimizer, data=DATA[kind](), save_every=save_every, config=config)
+    batch = "elastic" if kind == "sharded" else None  # its shards have no state
+    job = Trainer(model, optimizer, data=DATA[kind](), batch=batch, save_every=save_every, config=config)
     for step in job.steps(until=1_000_000):
         if step.first_attempt:
             probe.step(step.number)

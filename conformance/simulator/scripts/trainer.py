@@ -222,7 +222,8 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
         buffers={name: "sum" for name, _ in model.named_buffers()},
         scaler=model.scaler,
         state={"counts": model.counts},
-        batch=settings.pop("batch", "elastic"),
+        # A history has the protocol's settings, whose default is not the Trainer's.
+        batch=None if settings.pop("batch", "") == "constant" else "elastic",
         save_every=settings.pop("checkpoint_every", 0),
         save_last=settings.pop("save_last", None),
         before_update=model.before_update,

@@ -43,7 +43,6 @@ def main():
         lr=lambda step: parts.learning_rate(step, args.steps),
         accumulation=parts.ACCUMULATION,
         max_norm=1.0,
-        batch="constant",
         state={"recent": recent},
         metrics=["validation"],
         after_update=log,
