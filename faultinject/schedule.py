@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from ftruntime.files import decoded
 from ftruntime.formats import refusal
 
 from .check import check_fault
@@ -40,7 +41,7 @@ def load(path: str | Path, shape: JobShape | None = None, kinds: Mapping[str, ty
     Raises ScheduleError, whose message begins with the path, for anything wrong with it.
     """
     try:
-        return loads(_read(Path(path)), shape, kinds)
+        return loads(decoded(_read(Path(path))), shape, kinds)
     except ScheduleError as error:
         raise ScheduleError(f"{_printable(path)}: {error}") from None
 

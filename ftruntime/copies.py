@@ -13,6 +13,7 @@ import inspect
 import os
 import sys
 from collections.abc import Iterator
+from importlib.util import decode_source
 from types import ModuleType
 from typing import Any, Final
 
@@ -136,8 +137,8 @@ def _source(module: ModuleType) -> str:
         return sys.orig_argv[-len(sys.argv)]
     try:
         with open(file if isinstance(file, str) and file.endswith(".py") else os.devnull, "rb") as stream:
-            return stream.read().decode("utf-8-sig", errors="replace")
-    except OSError:
+            return decode_source(stream.read())
+    except (OSError, SyntaxError, UnicodeError):  # the file may have changed since it was imported
         return ""
 
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
-
 import msgspec
 
 from faultinject import JobShape, ScheduleError, kind_of
 from faultinject.check import check_fault
+from ftruntime.files import decoded
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.config import load
 from ftruntime.protocol.errors import ConfigError
@@ -19,14 +18,14 @@ from .history import FORMAT, History, Launch
 
 def loads(content: bytes) -> History:
     """Return the history in the JSON ``content``. Raises ConfigError."""
-    content = content.removeprefix(codecs.BOM_UTF8)
+    content = decoded(content).encode()
     if why := refusal_of_json(content, FORMAT):
         raise ConfigError(why)
     try:
         history = msgspec.json.decode(content, type=History)
         for number, launch in enumerate(history.launches):
             _check_launch(history, launch, f"launches[{number}]")
-    except (msgspec.DecodeError, UnicodeDecodeError, ScheduleError) as error:
+    except (msgspec.DecodeError, ScheduleError) as error:
         raise ConfigError(str(error)) from None
     for name, seconds in history.settings.get("timeouts", {}).items():
         if name not in TIMEOUTS_S:

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ftruntime.files import decoded
 from ftruntime.protocol.errors import ConfigError
 
 from .costs import Costs
@@ -106,8 +107,7 @@ def _read(file: Path) -> _Trace:
     content = file.read_bytes()
     try:
         text = gzip.decompress(content) if content.startswith(b"\x1f\x8b") else content
-        encoding = "utf-16" if text.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
-        return msgspec.json.decode(text.decode(encoding, "replace"), type=_Trace)
+        return msgspec.json.decode(decoded(text), type=_Trace)
     except (msgspec.DecodeError, EOFError, gzip.BadGzipFile, zlib.error) as error:
         raise ConfigError(f"{file} is no profiler trace ({error}): {RECORD_IT}") from None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import bz2
-import codecs
 import csv
 import gzip
 import io
@@ -16,6 +15,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+
+from ftruntime.files import decoded
 
 from ..errors import ScheduleError, shown
 from .times import UNIT_SIGNS, UNITS
@@ -70,14 +71,9 @@ def _decoded(raw: bytes, path: Path) -> str:
         raise ScheduleError(f"{path} is a workbook, not text; save the sheet as CSV")
     if raw[257:262] == b"ustar":
         raise ScheduleError(f"{path} is a tar archive; unpack it, and name the log in it")
-    if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return raw.decode("utf-16", "replace")
-    if b"\0" in raw[:1000]:
+    if "\0" in (text := decoded(raw))[:1000]:
         raise ScheduleError(f"{path} is not text; name a CSV file, or what sacct or kubectl printed")
-    try:
-        return raw.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        return raw.decode("cp1252", "replace")  # spreadsheets in Western Europe
+    return text
 
 
 def plain(name: str) -> str:

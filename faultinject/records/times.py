@@ -214,7 +214,10 @@ def _number(text: str) -> float:
 
 
 def _spelt(text: str) -> datetime | _Moment:
-    """Parse a date and time that is not in ISO 8601 form. Raises ValueError."""
+    """Parse a date and time that is not in ISO 8601 form. Raises ValueError.
+
+    dateutil would refuse "3. Februar 2026" and "24:00", guess a missing year, and read "UTC+2" as UTC-2.
+    """
     text = _WEEKDAY.sub("", text)
     clock = _CLOCK.search(text)
     seconds = 0.0

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from faultinject.errors import shown
+from ftruntime.files import decoded
 from ftruntime.protocol.errors import ConfigError
 
 MOST_BYTES = 1 << 20
@@ -35,14 +36,13 @@ def file_text(path: Path) -> str:
             raw = file.read(MOST_BYTES + 1)
         if len(raw) > MOST_BYTES:
             raise ConfigError(f" is longer than {MOST_BYTES} bytes; that is no job file")
-        encoding = "utf-16" if raw.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
-        return raw.decode(encoding).replace("\N{NO-BREAK SPACE}", " ")  # as text copied from a web page has
+        if "\0" in (text := decoded(raw)):
+            raise ConfigError(" is not text; name a YAML file")
+        return text.replace("\N{NO-BREAK SPACE}", " ")  # as text copied from a web page has
     except FileNotFoundError:
         raise ConfigError(": no such file; check the path") from None
     except OSError as error:
         raise ConfigError(f" cannot be read ({error.strerror}); check the path and its permissions") from None
-    except UnicodeDecodeError:
-        raise ConfigError(" is not text in UTF-8; name a YAML file, saved as UTF-8") from None
 
 
 def parsed(text: str) -> tuple[Any, Lines]:

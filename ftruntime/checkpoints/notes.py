@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -34,7 +33,7 @@ def create_note(file: Path, value: object) -> None:
 def read_note(file: Path, kind: type[T], format: int = FORMAT) -> T | None:
     """Return the value in ``file``, or None if there is no such file. Raises OSError and ConfigError."""
     try:
-        content = file.read_bytes().removeprefix(codecs.BOM_UTF8)
+        content = file.read_bytes().decode("utf-8-sig", "replace").encode()
     except (FileNotFoundError, NotADirectoryError):
         return None
     if why := refusal_of_json(content, format):

@@ -12,7 +12,6 @@ Each host with a failure has one file. The launcher and ``fthsdp tell`` both wri
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import time
 from functools import partial
@@ -171,8 +170,8 @@ class HostRecords:
 
 def _decoded(path: Path, content: bytes) -> HostRecord:
     """Parse a host's record. An unreadable record excludes the host, since it may have held an exclusion."""
-    content = content.removeprefix(codecs.BOM_UTF8)  # an operator's editor may have added it
     try:
+        content = content.decode("utf-8-sig").encode()  # an operator's editor may have added the mark
         problem = refusal_of_json(content, FORMAT)
         if not problem:
             return msgspec.json.decode(content, type=HostRecord)
