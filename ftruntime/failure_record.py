@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from ._failure_causes import Limit
+from .files import write_atomic
 from .formats import refusal_of_json
 from .gpu_health import gpu_fault
 
@@ -73,9 +74,7 @@ def write_failure(record: FailureRecord) -> None:
             return
         with contextlib.suppress(OSError, UnicodeError):
             # A hang is recorded anew each second, and a kill in that moment must not leave an empty file.
-            draft = Path(f"{path}.new")
-            draft.write_bytes(msgspec.json.encode(record))
-            draft.replace(path)
+            write_atomic(Path(path), msgspec.json.encode(record))
 
 
 def finished_record(record: FailureRecord) -> FailureRecord:

@@ -13,7 +13,6 @@ Every file but the log is written atomically, by renaming a temporary file.
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -23,6 +22,7 @@ import msgspec
 
 import faultinject
 from faultinject import AnyFault, JobShape, Schedule
+from ftruntime.files import write_atomic
 from ftruntime.formats import FIRST, refusal
 from ftruntime.protocol.errors import ConfigError
 
@@ -143,16 +143,6 @@ def is_run(path: Path) -> bool:
             return f'"{SCHEMA_KEY}"'.encode() in file.read(200)
     except OSError:
         return False
-
-
-def write_atomic(path: Path, content: bytes) -> None:
-    """Replace ``path`` atomically. Raises OSError."""
-    part = path.with_name(f"{path.name}.{os.getpid()}.part")
-    try:
-        part.write_bytes(content)
-        os.replace(part, path)
-    finally:
-        part.unlink(missing_ok=True)
 
 
 def _check_free(path: Path) -> None:

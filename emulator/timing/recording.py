@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from ftruntime.files import write_atomic
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 
@@ -243,9 +244,7 @@ class Recorder:
 
 def write_recordings(path: Path, recordings: Sequence[Recording], preset: int = 0) -> None:
     """Write recordings as JSON, compressed by xz with ``preset``. The file appears whole or not at all."""
-    partial = path.with_name(f".{path.name}")
-    partial.write_bytes(lzma.compress(msgspec.json.encode(_File(FORMAT, list(recordings))), preset=preset))
-    partial.replace(path)
+    write_atomic(path, lzma.compress(msgspec.json.encode(_File(FORMAT, list(recordings))), preset=preset))
 
 
 def read_recordings(path: Path) -> list[Recording]:

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
-from emulator.results.run_folder import is_run, write_atomic
+from emulator.results.run_folder import is_run
 from faultinject import ScheduleError
+from ftruntime.files import write_atomic
 from ftruntime.protocol.errors import ConfigError
 
 from ..cli import UserError

@@ -20,7 +20,8 @@ import emulator
 import faultinject
 import fthsdp
 import ftruntime
-from emulator.results.run_folder import RunDir, write_atomic
+from emulator.results.run_folder import RunDir
+from ftruntime.files import write_atomic
 from ftruntime.protocol.errors import ConfigError
 
 from ..pool import RAY, in_order, process_pool

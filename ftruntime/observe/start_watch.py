@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from ftruntime.failure_record import VARIABLE
+from ftruntime.files import write_atomic
 from ftruntime.heartbeat import Slot
 from ftruntime.limits import HANG_S, hang_seconds
 from ftruntime.step_count import step_counter
@@ -128,7 +129,5 @@ def take_start_note(failure_file: Path) -> Activity | None:
 
 def _write(path: Path, rank: Activity) -> None:
     """Write a rank's activity atomically. It may be killed at any moment, and half a note counts as none."""
-    draft = path.with_suffix(".draft")
     with contextlib.suppress(OSError):
-        draft.write_bytes(msgspec.msgpack.encode(rank))
-        draft.replace(path)
+        write_atomic(path, msgspec.msgpack.encode(rank))

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ftruntime.files import write_atomic
 from ftruntime.log.clock_names import record_clock
 from ftruntime.observe import Report
 from ftruntime.protocol.head import Head
@@ -55,10 +56,8 @@ class Remains(NamedTuple):
 def write_pulse(folder: Path, reports: Iterable[Report]) -> None:
     """Write this host's name and the status ``reports`` to the file ``pulse``, to show that the server is
     alive. A failure is ignored, because the job does not need the file."""
-    fresh = folder / f"{PULSE}.new"
     with contextlib.suppress(OSError):
-        fresh.write_bytes(msgspec.msgpack.encode(Pulse(socket.gethostname(), tuple(reports))))
-        fresh.replace(folder / PULSE)
+        write_atomic(folder / PULSE, msgspec.msgpack.encode(Pulse(socket.gethostname(), tuple(reports))))
 
 
 def remains(folder: Path) -> Remains:

@@ -9,9 +9,10 @@ import pytest
 import faultinject
 from emulator.config.settings_file import make_settings
 from emulator.results import run_folder as rundir
-from emulator.results.run_folder import FILES, RunDir, is_run, write_atomic
+from emulator.results.run_folder import FILES, RunDir, is_run
 from faultinject import JobShape, ScheduleError
 from faultinject.vocabulary import Crash
+from ftruntime.files import write_atomic
 from ftruntime.protocol.errors import ConfigError
 
 
@@ -123,7 +124,7 @@ def test_a_write_that_fails_leaves_the_old_file(tmp_path, monkeypatch):
     def full(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(rundir.os, "replace", full)
+    monkeypatch.setattr("os.replace", full)
     with pytest.raises(OSError, match="No space"):
         write_atomic(path, b"new")
     assert path.read_bytes() == b"old" and list(tmp_path.iterdir()) == [path]

@@ -13,12 +13,12 @@ import click
 import msgspec
 
 from conformance.simulator.client import SimulatorError
-from emulator.results.run_folder import write_atomic
 from emulator.results.summary import release
 from faultinject.fuzz import draw_case, formats
 from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError
 from fthsdp.pool import ENGINES, LOCAL, PoolError
 from ftruntime.compat.torch_version import require_torch
+from ftruntime.files import write_atomic
 from ftruntime.protocol.errors import ConfigError
 
 from .campaign import verdicts

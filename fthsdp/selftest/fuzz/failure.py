@@ -16,9 +16,9 @@ import faultinject
 from conformance.checker import Violation, narrate
 from conformance.checker.readable import describe
 from emulator.config.settings_file import to_json
-from emulator.results.run_folder import write_atomic
 from faultinject.fuzz import Case, formats, shrink
 from faultinject.fuzz.shrink import TRIES
+from ftruntime.files import write_atomic
 
 from .run import SLOW, STUCK, Ran, Verdict, judge, run, settings_of
 

@@ -19,11 +19,11 @@ from conformance.simulator.client import Simulator
 from conformance.simulator.draw import numbered
 from conformance.simulator.history import History, Outcome
 from conformance.simulator.reduce import reduced, story, write_failure
-from emulator.results.run_folder import write_atomic
 from emulator.results.summary import clock, release
 from faultinject.fuzz import formats
 from fthsdp.cli import INTERRUPTED, OK, WRONG
 from fthsdp.pool import LOCAL, in_order
+from ftruntime.files import write_atomic
 
 from .campaign import batches
 from .failure import ALIKE, FAILURES, REPORT
