@@ -10,9 +10,7 @@ ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "cp1252")
 
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
-@pytest.mark.parametrize(
-    "text", ["", "time (µs);cost\r\n" + "1’000\xa0µs;€\r\n" * 30], ids=["empty", "signs"]
-)
+@pytest.mark.parametrize("text", ["", "time (µs);cost\r\n" + "1’000\xa0µs;€\r\n" * 30], ids=len)
 def test_text_is_decoded_without_a_word(text, encoding, caplog):
     assert decoded(text.encode(encoding)) == text and not caplog.records
 

@@ -1,6 +1,6 @@
 """Shows a launcher's view of the whole job in ``FTHSDP_LOG`` and as Prometheus metrics (docs/operate.md).
 
-The metrics are plain text, so the launcher needs no library for them. Whatever fails here only warns.
+Whatever fails here only warns. prometheus_client is imported late, since most jobs have no metrics.
 """
 
 from __future__ import annotations
@@ -9,8 +9,7 @@ import errno
 import os
 import time
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.observe import say
@@ -22,6 +21,9 @@ from ftruntime.protocol.errors import ConfigError
 
 from ._history import History, Save
 from .lost_time import Totals
+
+if TYPE_CHECKING:
+    from prometheus_client import Metric
 
 
 class Snapshot(NamedTuple):
@@ -82,28 +84,19 @@ class Monitoring:
 
 class _MetricsServer(BoundedServer):
     def __init__(self, host: str, port: int, snapshot: Snapshot) -> None:
-        super().__init__(host, port, _Scrape)
+        from prometheus_client import CollectorRegistry, MetricsHandler
+
+        (registry := CollectorRegistry()).register(self)
+        super().__init__(host, port, MetricsHandler.factory(registry))
         self.snapshot = snapshot
         self.start()
 
-
-class _Scrape(BaseHTTPRequestHandler):
-    server: _MetricsServer
-
-    def do_GET(self) -> None:
-        content = "".join(metrics(self.server.snapshot, time.time())).encode()
-        self.send_response(200)
-        self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-        self.send_header("Content-Length", str(len(content)))
-        self.end_headers()
-        self.wfile.write(content)
-
-    def log_message(self, format: str, *args: Any) -> None:
-        """Print nothing, or each scrape would add a line to the job's output."""
+    def collect(self) -> Iterator[Metric]:
+        return metrics(self.snapshot, time.time())
 
 
-def metrics(job: Snapshot, now: float) -> Iterator[str]:
-    """Yield each metric of ``job`` at the Unix time ``now``, in Prometheus's text format."""
+def metrics(job: Snapshot, now: float) -> Iterator[Metric]:
+    """Yield each metric of ``job`` at the Unix time ``now``."""
     yield _metric("step", "updates that the job's state contains", job.step)
     yield _metric("replicas", "replicas that the job was launched with", job.replicas)
     yield _metric("contributors", "replicas that train", job.contributors)
@@ -124,10 +117,11 @@ def metrics(job: Snapshot, now: float) -> Iterator[str]:
     yield _metric("checkpoint_age_seconds", "age of the newest checkpoint, or else of the job", age_s)
 
 
-def _metric(name: str, meaning: str, value: float | dict[str, float], kind: str = "gauge") -> str:
+def _metric(name: str, meaning: str, value: float | dict[str, float], kind: str = "gauge") -> Metric:
+    from prometheus_client import Metric
+
     name = f"fthsdp_job_{name}"
-    if isinstance(value, dict):
-        samples = "".join(f'{name}{{cause="{cause}"}} {number}\n' for cause, number in value.items())
-    else:
-        samples = f"{name} {value}\n"
-    return f"# HELP {name} {meaning}\n# TYPE {name} {kind}\n{samples}"
+    metric = Metric(name.removesuffix("_total"), meaning, kind)
+    for cause, number in value.items() if isinstance(value, dict) else [("", value)]:
+        metric.add_sample(name, {"cause": str(cause)} if cause else {}, number)
+    return metric

@@ -1,4 +1,4 @@
-"""Prometheus metrics of one process, from its events. Needs prometheus_client (``fthsdp[observe]``)."""
+"""Prometheus metrics of one process, from its events."""
 
 from __future__ import annotations
 
@@ -9,19 +9,13 @@ from .stalls import PHASES
 
 
 class Metrics:
-    """Serves ``/metrics`` at ``host``:``port``. Raises ConfigError if prometheus_client is missing or the
-    address cannot be used.
-    """
+    """Serves ``/metrics`` at ``host``:``port``. Raises ConfigError if the address cannot be used."""
 
     def __init__(self, host: str, port: int, replica: int, position: int) -> None:
-        try:
-            import prometheus_client as prometheus
-        except ImportError:
-            raise ConfigError(
-                "FTHSDP_METRICS_PORT is set, but prometheus_client is not there: "
-                "pip install 'fthsdp[observe]'"
-            ) from None
-        from .http_server import BoundedServer  # late, because every rank imports this module at its start
+        # Late, because every rank imports this module at its start.
+        import prometheus_client as prometheus
+
+        from .http_server import BoundedServer
 
         registry = prometheus.CollectorRegistry()
         names = ["replica", "position"]

@@ -144,7 +144,6 @@ print(os.waitstatus_to_exitcode(os.wait()[1]))
 
 
 def test_a_forked_child_keeps_no_descriptor_of_the_runtime_and_dies_of_sigterm(store, tmp_path):
-    pytest.importorskip("prometheus_client")
     command = [sys.executable, "-c", FORKING, tmp_path, str(store), TOKEN]
     output = subprocess.check_output(command, cwd=ROOT, timeout=120, text=True)
     assert output.split() == ["0", str(-signal.SIGTERM)]

@@ -10,10 +10,13 @@ import subprocess
 import sys
 import time
 import urllib.request
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
+from prometheus_client import generate_latest
 
 from emulator.workers.ports import free_port
 from ftruntime.launch._history import History, Save
@@ -91,7 +94,8 @@ def test_prometheus_scrapes_the_job_and_alerts_on_an_old_checkpoint(tmp_path, mo
 def test_each_trouble_fires_only_its_own_alert_of_the_guide(tmp_path, job_at, alert):
     series = {}
     for second in range(0, 3 * 3600 + 1, 60):
-        text = "".join(metrics(job_at(second), second)) if job_at(second) else ""
+        job = SimpleNamespace(collect=partial(metrics, job_at(second), second))
+        text = generate_latest(job).decode() if job_at(second) else ""
         for name, value in re.findall(r"^(fthsdp.*) (\S+)$", text, re.MULTILINE):
             series.setdefault(name, []).append(value)
     firing = {
@@ -115,7 +119,7 @@ def test_the_launcher_warns_once_of_a_busy_port_and_takes_it_when_it_is_free(mon
             job.show(snapshot(2))
         assert capsys.readouterr().err.count(f":{port}") == 1
         job.show(snapshot(3))
-        assert "\nfthsdp_job_step 3\n" in get(port, "metrics")
+        assert "\nfthsdp_job_step 3.0\n" in get(port, "metrics")
 
 
 def test_a_rank_only_warns_of_outputs_that_cannot_be_opened(tmp_path, monkeypatch, capsys):
