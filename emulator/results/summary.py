@@ -5,6 +5,7 @@ from __future__ import annotations
 import resource
 import sys
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -279,7 +280,4 @@ def _table(title: str) -> Table:
 
 def clock(seconds: float) -> str:
     """Virtual time as days and h:mm:ss."""
-    days, rest = divmod(int(seconds), 86_400)
-    hours, rest = divmod(rest, 3_600)
-    text = f"{hours}:{rest // 60:02d}:{rest % 60:02d}"
-    return f"{days} d {text}" if days else text
+    return str(timedelta(seconds=int(seconds)))

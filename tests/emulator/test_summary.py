@@ -124,7 +124,9 @@ def test_the_tables_show_the_main_figures_of_the_run():
         assert words in text, words
 
 
-@pytest.mark.parametrize(("seconds", "text"), [(0, "0:00:00"), (3_725.9, "1:02:05"), (90_061, "1 d 1:01:01")])
+@pytest.mark.parametrize(
+    ("seconds", "text"), [(0, "0:00:00"), (3_725.9, "1:02:05"), (90_061, "1 day, 1:01:01")]
+)
 def test_clock_formats_seconds_as_a_duration(seconds, text):
     assert clock(seconds) == text
 
