@@ -74,7 +74,7 @@ if __name__ == "__main__":
         loader,
         accumulation=INNER_STEPS,
         metrics=["inner"],
-        buffers={"worker.*": "local"},  # a restart may reset them
+        may_reset=["worker"],
         after_update=report,
         batch="elastic",  # no replica makes an absent one's inner steps
         config={"lr_scaling": "none"},

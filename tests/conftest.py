@@ -193,6 +193,14 @@ def pytest_sessionfinish(session):
     gc.freeze()
 
 
+def size_of_the_job():
+    """A job in this process, or in its forks, takes all test modules for its script, and some of them read
+    the world size. This call among them keeps it from being refused for that."""
+    from fthsdp import job_size
+
+    return job_size()
+
+
 def pytest_terminal_summary(terminalreporter):
     if terminalreporter.stats.get("skipped") and not terminalreporter.hasopt("s"):
         terminalreporter.write_line("Skipped tests need a GPU, a server or a capability; -rs says which.")

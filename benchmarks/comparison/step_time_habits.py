@@ -133,6 +133,7 @@ def train(model: Any, optimizer: Any, loss_of: Any, after_update: Any, state: di
     """Run the plain loop, or the converted one. Both clip their gradients, and read each step's last loss."""
     if not IS_STOCK:
         options = OPTIONS | {"accumulation": ACCUMULATION, "after_update": after_update, "state": state}
+        options["within_replica"] = True  # only the plain loop reads the world size
         for step in Trainer(model, optimizer, DataLoader[Any](list(DATA)), max_norm=1.0, **options).steps(
             END + 1
         ):

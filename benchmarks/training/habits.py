@@ -285,7 +285,9 @@ def train(name: str, folder: Path) -> None:
     if os.environ["WORLD_SIZE"] != "1":
         fully_shard(script.model, mesh=replica_mesh())
     optimizer = torch.optim.AdamW(script.model.parameters(), 1e-3)
-    job = Trainer(script.model, optimizer, DataLoader(script.data, 4, **script.loader), **script.trainer)
+    # Most habits carry a value that a new job refuses. Admission must let them return once it is declared.
+    options = {"may_reset": ["*"], "within_replica": True, **script.trainer}
+    job = Trainer(script.model, optimizer, DataLoader(script.data, 4, **script.loader), **options)
     trained = 0
     for step in job.steps(PATIENCE_STEPS):
         if (job.me.replica, job.me.position, job.me.life) == (1, 0, 0) and step.number >= KILLED_AT:

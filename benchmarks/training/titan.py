@@ -50,7 +50,10 @@ class Curve(BaseLogger):
         self._path = folder / "curve.jsonl"
 
     def log(self, metrics: dict[str, Any], step: int) -> None:
-        if "grad_norm" in metrics and torch.distributed.get_rank() == torch.distributed.get_world_size() - 1:
+        if (
+            "grad_norm" in metrics
+            and torch.distributed.get_rank() == torch.distributed.group.WORLD.size() - 1
+        ):
             with self._path.open("a") as file:
                 file.write(
                     json.dumps([step, metrics["loss_metrics/global_avg_loss"], metrics["grad_norm"]]) + "\n"

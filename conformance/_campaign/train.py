@@ -105,6 +105,7 @@ class Script:
             "metrics": metrics + tuple(self._shared.arrived) * recipe.has("shares"),
             "losses": {"head": self._model.head, "all": self._model} if recipe.has("losses") else None,
             "scaler": parts.scaler(recipe, self._device.type),
+            "may_reset": ["self._unsaved"] * recipe.has("unsaved"),
         }
 
     def _make_job(self) -> Any:
@@ -114,7 +115,7 @@ class Script:
             assert size.global_batch == recipe.replicas * arguments["accumulation"] * BATCH, size
         if not recipe.has("own_gradients"):
             return Trainer(self._model, **arguments)
-        lacking = ("epochs", "max_damaged", "buffers", "mesh", "offload", "losses", "scaler")
+        lacking = ("epochs", "max_damaged", "buffers", "mesh", "offload", "losses", "scaler", "may_reset")
         own = {name: value for name, value in arguments.items() if name not in lacking}
         return Job(dict(self._model.named_parameters()), **own)
 

@@ -6,15 +6,21 @@ Each replacement is a context manager, which puts the original back.
 from __future__ import annotations
 
 import functools
+import os
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from importlib import import_module
+from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.distributed import ProcessGroup, _functional_collectives
+from torch.distributed.checkpoint import FileSystemWriter
+from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 
@@ -26,6 +32,10 @@ EVALUATION_STARTS: Final = (
     (nn.Module, "eval"),
 )
 FUSED: Final = ("_fused_adam_", "_fused_adamw_")
+GATHERS: Final = (
+    *("allgather", "_allgather_base", "all_gather_single", "all_gather_single_autograd"),
+    *("all_gather_tensor", "all_gather_tensor_autograd"),
+)
 _INHERITED: Final = object()
 Wrap = Callable[[Any], object]  # returns a function that calls the given one
 
@@ -160,16 +170,69 @@ def before_send(classes: Iterable[type], callback: Callable[[Any], object]) -> A
     return _wrapped(((kind, "send") for kind in classes), wrap)
 
 
-def after_pipeline_loss(
-    schedules: Any, callback: Callable[[Any, Any], object]
-) -> AbstractContextManager[None]:
-    """Call ``callback`` with each loss that a class of the module ``schedules`` trains, and its target."""
+def _calling_first(callback: Callable[..., object]) -> Wrap:
+    """Return a wrapper that gives its arguments to ``callback`` first, unless another thread calls it."""
+    caller = os.getpid(), threading.get_ident()  # a loader's worker is a fork of this thread
+
+    def wrap(original: Callable[..., object]) -> Callable[..., object]:
+        def announced(*args: Any, **kwargs: Any) -> object:
+            if not torch.compiler.is_compiling() and (os.getpid(), threading.get_ident()) == caller:
+                callback(*args, **kwargs)
+            return original(*args, **kwargs)
+
+        return announced
+
+    return wrap
+
+
+@contextmanager
+def before_saving(callback: Callable[[str], object]) -> Iterator[None]:
+    """Call ``callback`` with each file or folder that torch or safetensors is about to save into."""
+
+    def of_torch(file: Any) -> None:
+        if isinstance(name := file if isinstance(file, str) else getattr(file, "name", None), str | PurePath):
+            callback(str(name))
+
+    watched: list[tuple[Any, str, Callable[..., object]]] = [
+        (torch.serialization, "_open_zipfile_writer", of_torch),
+        (FileSystemWriter, "__init__", lambda writer, path, *args, **more: callback(str(path))),
+        (FileSystemWriter, "prepare_local_plan", lambda writer, plan: callback(str(writer.path))),
+    ]
+    if safetensors := sys.modules.get("safetensors.torch"):
+        watched.append((safetensors, "serialize_file", lambda _, file, **more: callback(str(file))))
+    with ExitStack() as stack:
+        for owner, name, note in watched:
+            stack.enter_context(_wrapped([(owner, name)], _calling_first(note)))
+        yield
+
+
+@contextmanager
+def before_gather(callback: Callable[[Tensor, Any], object]) -> Iterator[None]:
+    """Call ``callback`` with this rank's tensor and the process group of each all-gather but DTensor's."""
+
+    def of_group(group: Any, output: Any, tensors: Any, *args: Any, **kwargs: Any) -> None:
+        callback(tensors[0] if isinstance(tensors, list) else tensors, group)
+
+    def functional(self: Tensor, gather_dim: int, group: Any, *args: Any, **kwargs: Any) -> None:
+        if isinstance(group, ProcessGroup | DeviceMesh):  # DTensor gives a mesh with a dimension
+            callback(self, group.get_group() if isinstance(group, DeviceMesh) else group)
+
+    with ExitStack() as stack:
+        for owner, note in ((ProcessGroup, of_group), (_functional_collectives, functional)):
+            places = [(owner, name) for name in GATHERS if hasattr(owner, name)]  # torch has renamed them
+            stack.enter_context(_wrapped(places, _calling_first(note)))
+        yield
+
+
+def after_pipeline_loss(schedules: Any, callback: Callable[..., object]) -> AbstractContextManager[None]:
+    """Call ``callback`` with each loss that a class of the module ``schedules`` trains, the function that
+    has computed it, and that one's output and target."""
 
     def wrap(compute: Callable[..., Any]) -> Callable[..., Any]:
         def examined(schedule: Any, output: Any, target: Any, *args: Any, **kwargs: Any) -> Any:
             loss = compute(schedule, output, target, *args, **kwargs)
             if schedule._has_backward:
-                callback(loss, target)
+                callback(loss, lambda *given: compute(schedule, *given, *args, **kwargs), output, target)
             return loss
 
         return examined

@@ -111,6 +111,8 @@ class Arguments:
     offload: bool = False
     losses: Mapping[str, TrainedBy] | None = None
     scaler: GradScaler | None = None  # only an enabled one
+    may_reset: Sequence[str] = ()
+    within_replica: bool = False
 
     @final_refusals()
     def __post_init__(self) -> None:

@@ -32,7 +32,7 @@ from ftruntime.observe import inform, say
 from ftruntime.observe._global_batch import GlobalBatch
 from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig, Origin, check
-from ftruntime.protocol.description import LAYOUT
+from ftruntime.protocol.description import LAYOUT, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.head import Head
@@ -65,7 +65,7 @@ from .membership.script_inputs import ScriptInputs
 from .membership.standalone import Standalone
 from .model.layout import ReplicaLayout
 from .model.replica_collectives import at_first_rank, largest
-from .runs._finished_job import FinishedJob, warn_of_ended_phase
+from .runs._finished_job import FinishedJob, rates_of_ended_phase
 from .runs._seed_choice import choose_seeds
 from .runs.phases import Phase
 from .runs.resumption import Resumption
@@ -78,6 +78,7 @@ from .state.trainee import TorchTrainee
 from .update import UpdateHooks
 
 ANY_DATA: Final = "0" * 16  # stands for the digest of data that may differ between processes
+REFUSED_STEPS: Final = 128  # of a run, in which a mistake of the script ends the job and discards its steps
 WITHOUT_SEED: Final = (
     "and no seed, so it differs between replicas and restarts, and exactly-once data cannot be promised. "
     "Set a seed before that, as with torch.manual_seed(0)"
@@ -124,6 +125,7 @@ class Entry(NamedTuple):
     saves_initial:   whether the driver still has to save that state
     restarted_from:  see ``StartUp._restarted_from``
     skips:           the samples that the job has been told to skip
+    refuses_until:   the last step in which a mistake of the script is refused, or -1
     begins_job:      whether the job or its phase begins with this start, and under today's rules
     """
 
@@ -143,6 +145,7 @@ class Entry(NamedTuple):
     skips: Ranges = ()
     self_test: SelfTest | None = None
     finished_job: FinishedJob | None = None
+    refuses_until: int = -1
     begins_job: bool = False
 
 
@@ -209,12 +212,39 @@ class StartUp:
             skips=head.steering.skips if head and resumption.joins else self.config.origin.skips,
             self_test=self_test,
             finished_job=self._finished_job,
+            refuses_until=self._refuses_until(),
             begins_job=self._begins_job,
         )
 
     @property
     def _begins_job(self) -> bool:
         return bool(self._resumption.rules) and not self._resumption.continues
+
+    def _refuses_until(self) -> int:
+        """A job of an earlier release, and a run that is past its first steps, go on with a warning."""
+        resumption, last = self._resumption, self._resumption.config.origin.step + REFUSED_STEPS
+        head = resumption.found.head if resumption.joins else None
+        return last if resumption.rules and (head is None or head.end.step <= last) else -1
+
+    def _check_world_size(self, program: ScriptProgram | None) -> None:
+        line = program.world_size_reader if program else ""
+        if line and not self._script.given.within_replica and self._refuses_until() >= 0:
+            raise job_refusal(
+                f"{line} reads the world size, which counts one of {self._me.replicas} replicas: divide "
+                "batches and scale rates by fthsdp.job_size().data_ranks, or call job_size() once if the "
+                "script does neither"
+            )
+
+    def _check_edits(self) -> None:
+        edits = self.phase.edits
+        if edits is None or not edits.lost or (model := edits.model()) is None or not self._resumption.rules:
+            return
+        own = set(self._script.model.parameters())
+        if lost := [name for name, param in model.named_parameters() if name in edits.lost and param in own]:
+            raise job_refusal(
+                f"the script changes {some(lost)} only under job.is_main, which the next phase would lack: "
+                "change the model in all replicas, or export a copy of it"
+            )
 
     def _record(self, run: Run | None, shelf: TorchShelf | None) -> None:
         unstored_run = None if run is None else self._resumption.record(run)
@@ -325,15 +355,21 @@ class StartUp:
             self._me = me = script.standalone.begin(values, program.own if program else None, is_testable)
             self.phase = Phase(me)
         needed = (self._feed.state or FeedState()).needed
+        self.phase.files = program.own.files if program else {}
         self.phase.seed = program.own.seed if program else 0
         keeps_batch = not script.given.chooses_batch
         self._resumption = Resumption(me, trainee, chosen, config, program, self.phase, needed, keeps_batch)
         if (end := self.phase.end) is not None:
-            if me.checkpoints is not None and me.replica == me.position == 0:
-                own = self._resumption.as_requested()
-                warn_of_ended_phase(me.checkpoints / end.run / end.checkpoint, own, chosen.scheduler_names)
+            if me.checkpoints is not None:
+                last, own = me.checkpoints / end.run / end.checkpoint, self._resumption.as_requested()
+                compare = partial(rates_of_ended_phase, last, own, chosen.scheduler_names, not me.replica)
+                self.phase.rates = at_first_rank(me.position, compare) or self.phase.rates
             return config
-        self._finished_job = FinishedJob(me, trainee, self._resumption, chosen.scheduler_names)
+        self._check_world_size(program)
+        self._check_edits()
+        self._finished_job = FinishedJob(
+            me, trainee, self._resumption, chosen.scheduler_names, self.phase.rates
+        )
         if draw and self._resumption.earlier_data_digest in (None, ANY_DATA):
             same_data = False
             if me.position == 0:

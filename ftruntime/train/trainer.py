@@ -80,6 +80,9 @@ class Trainer(Job):
     losses:            The names for ``step.backward(name=)``, each with the module or parameters that it
                        trains.
     scaler:            A ``torch.amp.GradScaler``, for float16. The Trainer scales, unscales and updates it.
+    may_reset:         Names or patterns of the script's variables that a restart may reset, such as a cache.
+    within_replica:    Whether the script means one replica by its world size, its gathered features and
+                       ``SyncBatchNorm``. Otherwise a new job with several replicas refuses them.
     """
 
     def __init__(
@@ -111,6 +114,8 @@ class Trainer(Job):
         metrics: Sequence[str] = (),
         losses: Mapping[str, TrainedBy] | None = None,
         scaler: GradScaler | None = None,
+        may_reset: Sequence[str] = (),
+        within_replica: bool = False,
     ) -> None:
         with final_refusals():
             scaler = enabled_scaler(scaler)
@@ -141,7 +146,10 @@ class Trainer(Job):
             metrics=metrics,
             losses=losses,
             scaler=scaler,
+            may_reset=[may_reset] if isinstance(may_reset, str) else may_reset,
+            within_replica=within_replica,
         )
+        self._given = given
         self._begin(given)
 
     def _inspect(self, given: Arguments) -> Inspected:
@@ -167,12 +175,22 @@ class Trainer(Job):
         return (ShrunkProcess if me.missing else RecordingProcess)(me, script, me.layouts)
 
     def _make_guards(self) -> StateGuards:
-        forgotten = None
-        # A dry run without replicas never restarts, and a whole replica has looked before any can shrink.
-        if self.execution.resumes and not self.me.missing:
-            only_warns = self.me.replicas == 1 and self.me.checkpoints is None
-            forgotten = ForgottenState(self.trainee, self._process.hooks._asdict(), self._buffers, only_warns)
-        alone = self.me.replicas == self.me.ranks == 1
+        me, entry, given = self.me, self._process.entry, self._given
         assert isinstance(self._body.gradients, Gradients)
         self._body.gradients.note_resume_point(self._process.resumes_at)
-        return Guards(self.trainee, self._body, alone, forgotten, self._process.entry.branched_at)
+        alone = me.replicas == me.ranks == 1
+        guards = Guards(self.trainee, self._body, alone, entry.branched_at, entry.refuses_until)
+        if me.replicas > 1 and not given.within_replica:
+            guards.scope = self.layout
+        # A dry run without replicas never restarts, and a whole replica has looked before any can shrink.
+        if self.execution.resumes and not me.missing:
+            local = (name for name, rule in (given.buffers or {}).items() if rule == "local")
+            guards.forgotten = ForgottenState(
+                self.trainee,
+                self._process.hooks._asdict(),
+                (*given.may_reset, *local),
+                guards.report,
+                restarts=me.replicas > 1 or me.checkpoints is not None,
+                first_step=self.config.origin.step,
+            )
+        return guards

@@ -29,6 +29,8 @@ NO_NUMBERS = "it changes only time, memory or messages"
 FROM_THE_TRAINER = "the Trainer derives it from its arguments, the model or the launcher"
 # What is in no job, and why.
 UNUSED_ARGUMENTS = {
+    "may_reset": "it only lifts a refusal; the campaign draws it with the habit unsaved",
+    "within_replica": "it only lifts a refusal",
     "job": "it is only a name, which the launcher sets",
     "save_last": "every job saves its last step by default, and is checked for that",
 }

@@ -34,7 +34,7 @@ size = sum(param.nbytes for param in base.parameters()) / ranks
 if mesh is not None:
     fully_shard(model, mesh=mesh)
 loader = torch.utils.data.DataLoader(torch.randn(64, 400), 2)
-job = Trainer(model, torch.optim.AdamW(model[1].parameters()), loader, save_every=2)
+job = Trainer(model, torch.optim.AdamW(model[1].parameters()), loader, save_every=2, within_replica=True)
 found = {}
 for step in job.steps(until=5):
     if step.number == 1:

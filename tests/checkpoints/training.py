@@ -23,7 +23,16 @@ def main():
     data = DataLoader(TensorDataset(x, torch.arange(len(x))), 4 // int(os.environ["WORLD_SIZE"]))
     optimizer = torch.optim.AdamW(model.parameters())
     config = {"checkpoints_kept": 50, "timeouts": {"start_grace": 2.0}}
-    job = Trainer(model, optimizer, data=data, save_every=10, config=config, warm_up=False, audit=True)
+    job = Trainer(
+        model,
+        optimizer,
+        data=data,
+        save_every=10,
+        config=config,
+        warm_up=False,
+        audit=True,
+        within_replica=True,
+    )
     for step in job.steps(until=10_000):
         for inputs, numbers in step:
             time.sleep(0.1)

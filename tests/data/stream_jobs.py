@@ -92,7 +92,8 @@ def _rank(make, has_group, folder, variables):
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-6)
     try:
-        job = Trainer(model, optimizer, make(rows), accumulation=ACCUMULATION, save_every=SAVED)
+        options = {"accumulation": ACCUMULATION, "save_every": SAVED, "within_replica": True}
+        job = Trainer(model, optimizer, make(rows), **options)
     except ConfigError as error:
         Path("refusal.txt").write_text(str(error))
         return

@@ -140,7 +140,9 @@ def main(kinds):
             wait()
 
     timeouts = {"chunk": 4, "round": ROUNDS_S.get(kinds[0], 10)}
-    job = Trainer(model, optimizer, loader, after_update=log, config={"timeouts": timeouts})
+    job = Trainer(
+        model, optimizer, loader, after_update=log, config={"timeouts": timeouts}, within_replica=True
+    )
     for step in job.steps(until=STEPS):
         if step.number in works and not step.warm_up:
             works[step.number]()

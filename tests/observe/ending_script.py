@@ -26,7 +26,13 @@ def train():
 
     torch.manual_seed(0)
     model, loader = torch.nn.Linear(2, 2), DataLoader(torch.ones(99, 2))
-    job = Trainer(model, torch.optim.SGD(model.parameters(), lr=0.01), loader, config={"max_skipped": 2})
+    job = Trainer(
+        model,
+        torch.optim.SGD(model.parameters(), lr=0.01),
+        loader,
+        config={"max_skipped": 2},
+        within_replica=True,
+    )
     is_second = job.me.replica == 1
     for step in job.steps(100_000 if "endless" in WAYS else 12):
         is_late = step.number >= 3

@@ -45,7 +45,8 @@ def after_update(update):
 data = torch.utils.data.DataLoader(fthsdp.TokenFile(f"tokens-{replica}.bin", 8), 2, sampler=None)
 optimizer = torch.optim.AdamW(model.parameters(), 0.001)
 config = settings.get("config", {})
-job = fthsdp.Trainer(model, optimizer, data, accumulation=2, after_update=after_update, config=config)
+options = {"config": config, "may_reset": ["noise"]}
+job = fthsdp.Trainer(model, optimizer, data, accumulation=2, after_update=after_update, **options)
 os.write(1, f"@pid {replica} {os.getpid()}\\n".encode())
 for step in job.steps(settings.get("until", 10**6)):
     scale = 1 / (1 + len(updates)) if os.path.exists("curriculum") else 1

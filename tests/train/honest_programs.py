@@ -433,12 +433,15 @@ def sharded_model_with_gathered_metrics():
     model, _, loader = parts()
     if "FTHSDP_REPLICA" in os.environ:
         fully_shard(model, mesh=replica_mesh())
+    total = torch.zeros(())
     for step in Saving(model, torch.optim.AdamW(model.parameters()), loader, accumulation=2).steps(
         until=STEPS
     ):
         for x in step:
             loss = mse_loss(output := model(x), x)
             if dist.is_initialized():
+                loss = loss * (dist.get_rank() >= 0)
+                dist.all_reduce(total := total + loss.detach())
                 dist.all_gather(list(torch.zeros(dist.get_world_size(), 1)), loss.detach()[None])
             step.backward(loss)
             if dist.is_initialized():

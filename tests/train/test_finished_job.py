@@ -169,10 +169,15 @@ def test_a_script_of_two_stages_is_requeued_in_the_second(rate, tmp_path, capfd)
 
 
 @pytest.mark.slow
-def test_another_rate_for_an_ended_phase_gets_a_warning(tmp_path):
-    for rate, warnings in ((0.1, 0), (0.2, 1)):
-        run_job(lambda rate=rate: (train(rate=rate), train()), 1, tmp_path, replicas=1)
-        assert (tmp_path / "output").read_text().count("lr from 0.1 to 0.2") == warnings
+def test_another_rate_for_an_ended_phase_is_refused_unless_a_later_phase_trains(tmp_path):
+    def launch(rate, until):
+        run_job(lambda: (train(rate=rate), train(until, seed=2)), 1, tmp_path, replicas=1)
+        return (tmp_path / "output").read_text().count("lr from 0.1 to 0.2")
+
+    assert launch(0.1, 3) == 0
+    with pytest.raises(SystemExit, match=r"lr from 0.1 to 0.2 would train nothing.*--folder"):
+        launch(0.2, 3)
+    assert launch(0.2, 4) == 1
 
 
 @pytest.mark.slow

@@ -1,11 +1,13 @@
-"""Tensors that training changes outside the state are found in the first steps, and harmless ones are not."""
+"""What training carries outside the state is refused by its name. ``honest_programs.py`` has the rest."""
 
 from __future__ import annotations
 
 import copy
 import re
+import runpy
 from collections import namedtuple
 from dataclasses import dataclass
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -14,9 +16,222 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, Trainer
-from ftruntime.train.loop.forgotten import FOLLOWED, ForgottenState
-from ftruntime.train.state.buffers import Buffers
-from ftruntime.train.state.reachable import reachable_tensors, reachable_values
+from ftruntime.train.runs import resumption
+from ftruntime.train.state.reachable import reachable_tensors
+
+SCRIPT = """
+import copy, itertools, math, random
+import numpy as np, torch
+from torch.utils.data import DataLoader
+from fthsdp import Trainer
+
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(0.0))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+options = dict(save_every=100)
+{before}
+def hook(update):
+    {hook}
+job = Trainer(model, optimizer, DataLoader(torch.randn(64, 4), 2), after_update=hook, **options | remedy)
+for step in job.steps(until=12):
+    {body}
+    for x in step:
+        loss = (model(x) - x).square().mean()
+        {loss}
+        step.backward(loss)
+"""
+ANNEALER = """
+class Annealer(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+    def weight(self):
+        return self.calls // 50
+    def forward(self, loss):
+        self.calls += 1
+        return loss * (1 + self.weight())
+annealer = Annealer()
+"""
+SHADOW = "shadow = {name: param.detach().clone() for name, param in model.named_parameters()}"
+AVERAGE = "for name, param in model.named_parameters(): "
+BEST = "if (score := model(torch.ones(4)).sum().item()) < best: best = score; torch.save(model, 'best.pt')"
+# With the name that the refusal must give.
+CARRIED = {
+    "annealed weight": (
+        "beta",
+        {"before": "beta = 0.0", "body": "beta = min(1, beta + 0.05)", "loss": "loss = loss * beta"},
+    ),
+    "counter that acts later": (
+        "calls",
+        {"before": "calls = 0", "loss": "calls += 1; loss = loss * (calls > 50)"},
+    ),
+    "counter in a guard": (
+        "calls",
+        {
+            "before": "calls = 0",
+            "body": "calls += step.first_attempt",
+            "loss": "if calls % 4 == 3: loss = 2 * loss",
+        },
+    ),
+    "counter that ends the job": (
+        "calls",
+        {"before": "calls = 0", "body": "calls += 1\n    if calls > 99: job.stop()"},
+    ),
+    "counter for the rate": (
+        "calls",
+        {"before": "calls = 0; options['lr'] = lambda _: 0.1 / (1 + calls)", "body": "calls += 1"},
+    ),
+    "counter in a function": (
+        "calls",
+        {
+            "before": "calls = 0\ndef weigh(loss):\n  global calls\n  calls += 1\n  return loss / calls",
+            "loss": "loss = weigh(loss)",
+        },
+    ),
+    "counter in a module": ("annealer.calls", {"before": ANNEALER, "loss": "loss = annealer(loss)"}),
+    "counter that begins later": (
+        "beta",
+        {"before": "beta = 1.0", "body": "if step.number > 5: beta *= 0.9", "loss": "loss = loss * beta"},
+    ),
+    "attribute of torch's module": ("model.1.p", {"body": "model[1].p += 0.01"}),
+    "list of terms": (
+        "kept['beta']",
+        {
+            "before": "kept = {'beta': 0}",
+            "body": "kept['beta'] += 1",
+            "loss": "terms = [loss]; terms.append(kept['beta'] * loss); loss = sum(terms)",
+        },
+    ),
+    "running mean": (
+        "mean",
+        {
+            "before": "mean = torch.ones(())",
+            "loss": "mean = 0.9 * mean + 0.1 * loss.detach(); loss = loss / mean",
+        },
+    ),
+    "array": (
+        "levels",
+        {"before": "levels = np.ones(3)", "loss": "levels[1] += loss.item(); loss = loss / levels.sum()"},
+    ),
+    "previous batch": (
+        "last",
+        {"before": "last = torch.zeros(2, 4)", "loss": "loss = loss + model(last).square().mean(); last = x"},
+    ),
+    "pool": (
+        "pool",
+        {"before": "pool = []", "loss": "pool.append(x); loss = loss + model(random.choice(pool)).mean()"},
+    ),
+    "best loss": ("best", {"before": "best = math.inf", "body": f"if step.due(every=5):\n        {BEST}"}),
+    "best loss after step 0": (
+        "best",
+        {"before": "best = math.inf", "body": f"if step.number and step.due(every=5):\n        {BEST}"},
+    ),
+    "generator of torch": (
+        "draws",
+        {"before": "draws = torch.Generator()", "loss": "loss = loss * torch.rand((), generator=draws)"},
+    ),
+    "generator of NumPy": (
+        "draws",
+        {"before": "draws = np.random.default_rng(0)", "loss": "loss = loss * draws.random()"},
+    ),
+    "generator that begins later": (
+        "draws",
+        {"before": "draws = random.Random(0)", "loss": "if step.number > 5: loss = loss * draws.random()"},
+    ),
+    "second loader": (
+        "more",
+        {
+            "before": "more = itertools.cycle(torch.randn(9, 4))",
+            "loss": "loss = loss + model(next(more)).square().sum()",
+        },
+    ),
+    "temperature from a hook": (
+        "tau",
+        {"before": "tau = 1.0", "hook": "global tau; tau = 0.9**update.step", "loss": "loss = loss / tau"},
+    ),
+    "dropout from a hook": ("model.1.p", {"hook": "model[1].p = 0.5 / update.step"}),
+    "hook that acts rarely": (
+        "tau",
+        {
+            "before": "tau = 1.0",
+            "hook": "global tau; tau *= 1 if update.step % 10 else 0.5",
+            "loss": "loss = loss / tau",
+        },
+    ),
+    "patience": (
+        "waited",
+        {"before": "waited = 0", "hook": "global waited; waited += 1\n    if waited > 99: job.stop()"},
+    ),
+    "rate from a hook's counter": (
+        "calls",
+        {
+            "before": "calls = 0",
+            "hook": "global calls; calls += 1; optimizer.param_groups[0]['lr'] = 0.1 / calls",
+        },
+    ),
+    "scheduler of each epoch": (
+        "decay",
+        {
+            "before": "decay = torch.optim.lr_scheduler.StepLR(optimizer, 1)",
+            "hook": "if update.step % 777 == 0: decay.step()",
+        },
+    ),
+    "average in place": (
+        "shadow['0.weight']",
+        {"before": SHADOW, "hook": AVERAGE + "shadow[name].lerp_(param.detach(), 0.1)"},
+    ),
+    "average that is replaced": (
+        "shadow['0.weight']",
+        {"before": SHADOW, "hook": AVERAGE + "shadow[name] = shadow[name].lerp(param.detach(), 0.1)"},
+    ),
+    "average in the body": (
+        "shadow['0.weight']",
+        {"before": SHADOW, "body": AVERAGE + "shadow[name].lerp_(param.detach(), 0.1)"},
+    ),
+    "average from zero": (
+        "total",
+        {"before": "total = torch.zeros(4, 4)", "hook": "total.add_(model[0].weight.detach())"},
+    ),
+    "target network": (
+        "target.0.weight",
+        {
+            "before": "target = copy.deepcopy(model)",
+            "hook": "target.load_state_dict(model.state_dict())",
+            "loss": "loss = loss * target(x).detach().mean()",
+        },
+    ),
+}
+
+
+def run(remedy=(), **parts):
+    text = SCRIPT.format(**{"before": "", "hook": "pass", "body": "pass", "loss": "pass"} | parts)
+    Path("train.py").write_text(text)
+    runpy.run_path(str(Path("train.py").resolve()), {"remedy": dict(remedy)})
+
+
+@pytest.mark.parametrize("case", CARRIED)
+def test_a_carried_value_is_refused_by_name_and_trains_once_it_is_declared(case):
+    name, parts = CARRIED[case]
+    with pytest.raises(ConfigError, match=rf" {re.escape(name)}[ ,].*may_reset=") as refusal:
+        run(**parts)
+    assert not any(Path().rglob("step-*")), "the mended script must begin at step 0"
+    run(eval(f"dict({str(refusal.value).rpartition('the Trainer ')[2]})"), **parts)
+    assert any(Path().rglob("step-12-*"))
+
+
+def test_a_job_of_an_earlier_release_is_only_warned(monkeypatch, capfd):
+    monkeypatch.setattr(resumption, "RULES", 0)
+    run(**CARRIED["annealed weight"][1])
+    assert capfd.readouterr().err.count("the loop carries beta") == 1
+
+
+def test_a_script_without_source_is_refused_only_if_its_loss_shows_the_value():
+    def execute(**parts):
+        exec(SCRIPT.format(hook="pass", **parts), {"__name__": "__main__", "remedy": {}})
+
+    execute(before="calls = 0", body="calls += 1", loss="pass")
+    with pytest.raises(ConfigError, match="carries beta"):
+        execute(**CARRIED["annealed weight"][1])
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +252,6 @@ def train(body, after=lambda it: None, state=lambda it: None, **arguments):
     for step in job.steps(6):
         for x in step:
             step.backward(body(it, x))
-    assert all(type(tensor) is torch.Tensor for tensor in (it.total, *it.held.values()))
 
 
 def plain(it, x):
@@ -76,29 +290,19 @@ def baseline(it, x):
 
 @pytest.mark.parametrize(
     ("script", "name"),
-    [
-        ((distilled, average), r"it\.teacher\.weight"),
-        ((centred, move_centre), r"it\.held\['centre'\]"),
-        ((queued,), r"it\.held\['queue'\]"),
-    ],
+    [((distilled, average), r"it\.teacher\.weight"), ((centred, move_centre), r"it\.held\['centre'\]")],
 )
-def test_a_tensor_on_which_training_depends_is_refused_only_if_the_job_can_resume(script, name, capfd):
+def test_a_tensor_that_a_hook_changes_is_refused_only_if_the_job_can_resume(script, name, capfd):
     train(*script)
-    assert re.search(rf"WARNING.*training changes .*{name}.*state=", capfd.readouterr().err)
-    with pytest.raises(ConfigError, match=rf"^training changes {name}.*state="):
+    assert re.search(rf"WARNING.* changes .*{name}.*state=", capfd.readouterr().err)
+    with pytest.raises(ConfigError, match=rf" changes .*{name}.*state="):
         train(*script, save_every=100)
 
 
-def test_a_tensor_that_the_step_writes_before_it_uses_it_gets_a_warning(capfd):
-    train(baseline)
-    assert "training changes it.total" in capfd.readouterr().err
-
-
-def logged(it, x):
-    loss = plain(it, x)
-    it.total = it.total + loss.detach()
-    copy.deepcopy(it.total)
-    return loss
+@pytest.mark.parametrize(("body", "name"), [(queued, r"it\.held\['queue'\]"), (baseline, r"it\.total")])
+def test_a_tensor_that_the_warm_up_has_changed_is_refused_in_any_job(body, name):
+    with pytest.raises(ConfigError, match=rf"carries {name}"):
+        train(body)
 
 
 def staged(it, x):
@@ -109,17 +313,24 @@ def staged(it, x):
 @pytest.mark.parametrize(
     "script",
     [
-        {"body": logged},
         {"body": staged},
         {"body": distilled},
         {"body": distilled, "after": average, "state": lambda it: {"teacher": it.teacher}},
         {"body": centred, "after": move_centre, "state": lambda it: {"held": it.held}},
         {"body": distilled, "after": average, "buffers": {"it.teacher.*": "local"}},
+        {"body": distilled, "after": average, "may_reset": ["it.teacher"]},
     ],
 )
-def test_logs_scratch_constants_and_declared_state_train_without_a_word(script, capfd):
-    train(**script)
-    assert "training changes" not in capfd.readouterr().err
+def test_scratch_constants_and_declared_state_train_without_a_word(script, capfd):
+    train(**script, save_every=100)
+    assert "would forget" not in capfd.readouterr().err
+
+
+def test_a_value_that_a_state_dict_of_the_script_collects_is_not_forgotten():
+    kept = "class Kept:\n  def state_dict(self): return {'tau': tau}\n"
+    kept += "  def load_state_dict(self, state): globals().update(state)"
+    parts = CARRIED["temperature from a hook"][1]
+    run(**parts | {"before": f"tau = 1.0\n{kept}\noptions['state'] = dict(kept=Kept())"})
 
 
 class SavesACopyOfTheCentre:
@@ -137,52 +348,14 @@ class SavesACopyOfTheCentre:
 @pytest.mark.parametrize("after", [move_centre, lambda it: it.held["centre"].add_(1)])
 def test_a_tensor_that_a_state_dict_copies_is_not_forgotten(copied, after, capfd):
     train(centred, after, lambda it: {"centre": SavesACopyOfTheCentre(it.held, copied)})
-    assert "training changes" not in capfd.readouterr().err
+    assert "would forget" not in capfd.readouterr().err
 
 
 def test_a_tensor_that_a_registered_object_leaves_out_is_refused():
-    with pytest.raises(ConfigError, match=r"^training changes it\.held\['queue'\]"):
+    with pytest.raises(ConfigError, match=r"carries it\.held\['queue'\]"):
         train(
             queued, state=lambda it: {"centre": SavesACopyOfTheCentre(it.held, torch.clone)}, save_every=100
         )
-
-
-@pytest.mark.parametrize("batches", [[1, 1], [0]], ids=["computed twice", "without samples"])
-def test_the_batch_is_not_named_after_an_unusual_step(batches, capfd):
-    model = nn.Linear(4, 4)
-    job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(torch.randn(40, 4), 2))
-    held = {"batch": torch.randn(4), "sum": torch.zeros(4)}
-    forgotten = ForgottenState(job.trainee, {}, Buffers(model, {}, torch.device("cpu")))
-    for number in range(FOLLOWED + 2):
-        for attempt, count in enumerate(batches if number == FOLLOWED else [1]):
-            with forgotten.watching(first_attempt=attempt == 0):
-                for _ in range(count):
-                    held["batch"] = torch.randn(4)
-        held["sum"] = held["sum"] + 1
-    assert "training changes held['sum'], which" in capfd.readouterr().err
-
-
-def test_a_copy_of_the_model_and_sums_that_no_loss_uses_are_named_once(capfd):
-    def after(it):
-        it.teacher.load_state_dict(it.model.state_dict())
-        it.held["centre"] += 1
-
-    train(plain, after)
-    said = capfd.readouterr().err
-    assert said.count("training changes") == 1
-    assert "it.teacher.weight" in said and "it.held['centre']" in said
-
-
-def averaged_in_the_body(it, x):
-    move_centre(it)
-    it.held["inputs"] = 2 * x
-    return plain(it, x)
-
-
-@pytest.mark.parametrize("script", [(plain, move_centre), (averaged_in_the_body,)])
-def test_an_average_that_is_a_new_tensor_in_each_step_is_named_once(script, capfd):
-    train(*script)
-    assert capfd.readouterr().err.count("training changes it.held['centre'], which") == 1
 
 
 def test_the_search_looks_into_classes_slots_and_named_tuples():
@@ -208,27 +381,9 @@ def test_the_search_leaves_a_scripts_locals_as_they_are():
     assert main(0.1, torch.ones(1)) == 0.1
 
 
-def test_a_value_that_a_hook_sets_is_named_if_a_step_reads_it(capfd):
-    def anneal(update):
-        model[0].p = 0.5 / (2 + update.step)
-        plain.update(beta=update.step, logged=update.step)
-        saved.update(gamma=update.step)
-
-    model = nn.Sequential(nn.Dropout(), nn.Linear(4, 4))
-    plain, saved = {"beta": 0.5, "logged": 0}, {"gamma": 0.5}
-    optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    job = Trainer(model, optimizer, DataLoader(torch.ones(8, 4), 2), after_update=anneal, state={"s": saved})
-    for step in job.steps(4):
-        for x in step:
-            step.backward(model(x).mean() * plain["beta"] * saved["gamma"])
-    (line,) = (line for line in capfd.readouterr().err.splitlines() if "a hook sets" in line)
-    assert "model.0.p" in line and "plain['beta']" in line and "logged" not in line and "gamma" not in line
-
-
-def test_the_searches_do_not_crawl_through_the_module_of_an_imported_function():
+def test_the_search_does_not_crawl_through_the_module_of_an_imported_function():
     library = {"__name__": "zoo", "__file__": "zoo.py", "table": torch.ones(2), "beta": 1, "other": 2}
     exec("def anneal():\n    global beta\n    beta /= 2", library)
     roots = {"hook": library["anneal"]}
     del library
     assert "table" not in reachable_tensors(nn.Identity(), roots)
-    assert reachable_values(roots.items(), []) == {"beta": "1"}

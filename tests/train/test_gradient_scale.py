@@ -141,10 +141,10 @@ DIVIDED = {
 
 
 @pytest.mark.parametrize("loss", DIVIDED)
-def test_a_division_by_the_microbatches_gets_one_warning_whatever_the_loss(loss, capfd):
+def test_a_division_by_the_microbatches_is_refused_whatever_the_loss(loss):
     model = network()
-    updated_with(model, lambda step, index, x, y: step.backward(DIVIDED[loss](model(x) - y)), 4)
-    assert capfd.readouterr().err.count("divided by 4") == 1
+    with pytest.raises(ConfigError, match="divided by 4"):
+        updated_with(model, lambda step, index, x, y: step.backward(DIVIDED[loss](model(x) - y)), 4)
 
 
 def test_a_sum_may_be_divided_by_as_many_samples_as_there_are_microbatches(capfd):

@@ -245,14 +245,14 @@ def test_each_loss_of_a_gan_trains_only_its_own_network(mesh, sharded, schedule)
     assert_close(parameters(model), parameters(plain))
 
 
-def test_a_gan_without_named_losses_gets_a_warning_with_that_remedy(capfd):
+def test_a_gan_without_named_losses_is_refused_with_that_remedy():
     model = gan()
     optimizers = [torch.optim.Adam(part.parameters()) for part in model.values()]
-    for step in Trainer(model, optimizers, loader()).steps(1):
-        for x, _ in step:
-            for name in ("critic", "generator"):
-                step.backward(gan_loss(model, name, x), weight=4)
-    assert "losses=" in capfd.readouterr().err
+    with pytest.raises(ConfigError, match="losses="):
+        for step in Trainer(model, optimizers, loader()).steps(1):
+            for x, _ in step:
+                for name in ("critic", "generator"):
+                    step.backward(gan_loss(model, name, x), weight=4)
 
 
 def test_losses_of_the_same_parameters_have_their_own_denominators():

@@ -154,7 +154,7 @@ CLIP = "loss = (F.cross_entropy(z, torch.arange(4)) + F.cross_entropy(z.T, torch
 NOISY = "; loss = model(x + held).square().mean()"
 SOUND = {
     "CLIP's loss, 4 microbatches": {"more": "accumulation=4", "body": CLIP},
-    "CLIP's loss, 2 microbatches": {"more": "accumulation=2", "body": CLIP},
+    "CLIP's loss, 2 microbatches": {"more": "accumulation=2", "body": CLIP.replace("/ 2", "* 0.5")},
     "a probe": {"pause": "fit_probe()"},
     "a probe that clips": {"pause": "fit_probe(clips=True)"},
     "a probe with a GradScaler": {"pause": "fit_probe(scaler=scaler)"},
@@ -164,10 +164,10 @@ SOUND = {
     "noise through NumPy": {"body": "held.numpy()[:] = torch.randn(4, 4).numpy()" + NOISY},
     "a history of losses": {"body": "history.append(loss.detach())"},
 }
-# With the exit status of a job that saves, and what the output names.
+# With the exit status of a job that saves nothing, and what the output names.
 UNSOUND = {
-    "divided": ({"more": "accumulation=2", "body": "loss = loss / 2"}, 0, "divided by 2"),
-    "a mean as a sum": ({"body": "loss.backward(); step.record(loss); continue"}, 0, "got a mean"),
+    "divided": ({"more": "accumulation=2", "body": "loss = loss / 2"}, 2, "divided by 2"),
+    "a mean as a sum": ({"body": "loss.backward(); step.record(loss); continue"}, 2, "got a mean"),
     "a centre": ({"body": "loss = (z - held).square().mean(); held.lerp_(z.detach(), 0.1)"}, 2, "held"),
     "a queue": (
         {"body": "loss += (z @ held.clone()).mean(); held[step.number % 4] = z[0].detach()"},
@@ -179,7 +179,7 @@ UNSOUND = {
             "more": "after_update=lambda update: teacher.weight.lerp_(model.weight.detach(), 0.1)",
             "body": "loss += F.mse_loss(z, teacher(x))",
         },
-        2,
+        0,
         "teacher.weight",
     ),
 }
@@ -199,7 +199,7 @@ def test_a_sound_loop_trains(python, tmp_path, name):
 @pytest.mark.parametrize("saves", [False, True])
 @pytest.mark.parametrize("name", UNSOUND)
 def test_an_unsound_loop_is_refused_or_gets_a_warning(python, tmp_path, name, saves):
-    """What a restart would reset does no harm to a job that cannot resume."""
+    """What only a restart would reset does no harm to a job that cannot resume."""
     parts, status, named = UNSOUND[name]
     ended = run_loop(python, tmp_path, **parts | {"more": f"save_last={saves}, {parts.get('more', '')}"})
-    assert ended.status == (status if saves else 0) and named in ended.output, ended.output
+    assert ended.status == (2 if saves else status) and named in ended.output, ended.output

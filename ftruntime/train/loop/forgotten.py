@@ -1,330 +1,310 @@
-"""Detects, in a process's first steps, tensors that training changes but a restart would not restore.
+"""Finds, in a job's first steps, what training carries from step to step and a restart would forget.
 
-If the job can be restored, two cases raise ConfigError. The first is an unsaved parameter that is changed by
-a hook, or changes although it is frozen (a teacher model). The second is a tensor that changes in every step
-and that enters the loss before the step has written to it (a queue of features).
+    a value outside the state                                  is found by
+    ---------------------------------------------------------  ------------------------------------------
+    that training reads, and the body changes                  the warm-up and step 0, which run the same
+                                                               step and must leave the same values
+    that training reads, and a hook changes                    its value before and after an update
+    that begins to count, or a generator that begins to draw   its value at the later ``LOOKS``
+    a scheduler                                                the call of its ``step``
+    an average of the weights                                  a copy of them that changes and is no copy
 
-It ignores scalars, and tensors that are overwritten before the step reads them (an input buffer).
-
-It warns once about any other tensor that changes in place (sums for logging, a copy of the model), is
-replaced by a hook, or is computed from its old value (a running average).
+``TrainingInputs`` says what training reads. Any other tensor that a hook changes only gets a warning.
 """
 
 from __future__ import annotations
 
+import functools
+import math
+import pickle
+import random
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from fnmatch import fnmatchcase
 from typing import Any, ClassVar, Final
 
+import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
+from torch.optim.lr_scheduler import LRScheduler
 
 from ftruntime.observe import say
 from ftruntime.protocol.description import some
-from ftruntime.protocol.errors import ConfigError
-from ftruntime.train._torch_patches import before_backward
 from ftruntime.train.model.bucket_groups import local, sampled_elements
-from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.reachable import reachable_tensors
 from ftruntime.train.state.trainee import TorchTrainee
-from ftruntime.train.torch_internals import has_compiled, tree_leaves
+from ftruntime.train.state.training_inputs import GENERATORS, TrainingInputs, memory_of
+from ftruntime.train.torch_internals import tree_leaves
 
-from .loss_graphs import nodes_of
+from .step import Step
 
-FOLLOWED: Final = 2  # the step of a life in which old values are followed, once two steps have changed them
-LATE_LOOKS: Final = (16, 128)  # steps of a life, for an average that is not updated in every step
-OVERWRITING: Final = (
-    "copy_",
-    "fill_",
-    "zero_",
-    "normal_",
-    "uniform_",
-    "random_",
-    "bernoulli_",
-    "__setitem__",
+FIRST_STEPS: Final = 3  # of a process, which are all looked at
+LOOKS: Final = (10, 16, 50, 100, 128, 1000, 1024)  # later steps, of which most periods of a script divide one
+NOISE: Final = 1e-3  # the relative difference that nondeterministic kernels may cause between two passes
+MOST_SUMMED: Final = 1 << 24  # elements; a larger tensor may be a dataset on disk
+SEEDING: Final = frozenset(("manual_seed", "seed", "set_state", "setstate", "state"))
+IN_STATE: Final = "give it to the Trainer in state="
+FROM_THE_STEP: Final = (
+    "compute it from step.number, or keep it in a dict in state= that after_update= changes"
 )
-FIRST_ONLY: Final = ("to", "type_as", "view_as", "expand_as")  # they use no value of a second argument
-COPYING: Final = ("clone", "__deepcopy__", "to", "cpu", "float", "cat", "stack", "numpy", "tolist", "item")
-REMEDY: Final = 'give it to the Trainer in state=, or name it in buffers={"NAME": "local"} if it may be reset'
 
-
-class _Seen:
-    """Remembers enough of a tensor to tell later whether it has changed, also through ``.data``."""
-
-    def __init__(self, tensor: Tensor) -> None:
-        self.tensor = weakref.ref(tensor)
-        self._version = tensor._version
-        self.elements = sampled_elements(tensor)
-
-    def is_of(self, tensor: Tensor) -> bool:
-        return self.tensor() is tensor
-
-    def has_other_values(self, tensor: Tensor) -> bool:
-        elements = sampled_elements(tensor)
-        return not _equal(self.elements.to(elements.dtype), elements)  # a cast is no change
-
-    def differs(self, tensor: Tensor) -> bool:
-        return not self.is_of(tensor) or self._version != tensor._version or self.has_other_values(tensor)
-
-
-class _CopyRecorder(TorchFunctionMode):
-    """Records the storage addresses of the tensors that are copied while it is active."""
-
-    def __init__(self) -> None:
-        self.sources: set[int] = set()
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(func, "__name__", "") in COPYING:
-            self.sources |= {_memory_of(one) for one in tree_leaves(args[:1]) if isinstance(one, Tensor)}
-        return func(*args, **(kwargs or {}))
+Marks = dict[str, Any]  # by name, what ``_mark`` keeps of a value
 
 
 class ForgottenState:
-    """Detects tensors that training changes but a restart would not restore. It searches the script's
-    variables and the objects in ``roots``. Tensors that ``buffers`` declares "local" are exempt.
+    """Watches the script's values and those of ``hooks``, except for the names that match ``may_reset``.
 
-    A job without checkpoints and peers trains as a plain loop does, so for that it ``only_warns``.
+    ``report`` gets each finding. A job that never ``restarts`` forgets nothing, so it is only warned, unless
+    its warm-up has already changed a value. The job's steps count from ``first_step``.
     """
+
+    _in_loop: ClassVar = weakref.WeakSet[TorchTrainee]()  # Trainers that take turns save each other's tensors
 
     def __init__(
-        self, trainee: TorchTrainee, roots: Mapping[str, object], buffers: Buffers, only_warns: bool = False
+        self,
+        trainee: TorchTrainee,
+        hooks: Mapping[str, object],
+        may_reset: Collection[str],
+        report: Callable[[str], object],
+        restarts: bool = True,
+        first_step: int = 0,
     ) -> None:
-        self._only_warns = only_warns
-        self._trainee = trainee
-        self._model = trainee.model
-        self._roots = roots
-        self._buffers = buffers
+        self._trainee, self._model, self._hooks = trainee, trainee.model, hooks
+        self._in_loop.add(trainee)
+        self._may_reset = may_reset
+        self._report = report
+        self._warn = functools.cache(lambda line: None if trainee.address[1] else say(line))
+        self._report_later = report if restarts else self._warn
+        self._first_step = first_step
+        self._inputs = TrainingInputs(self._model, hooks, (one.target for one in trainee.content.objects))
         self._steps = 0
-        self._seen: dict[str, _Seen] = {}
-        self._changing: set[str] = set()  # the names that every step so far has changed
-        self._kept: dict[str, None] = {}  # the names of changed tensors that outlast a step
-        self._mentioned: set[str] = set()
-        self._after_body: dict[str, weakref.ref[Tensor]] = {}  # of the followed step, before its hooks
-        self._flow = _Flow()
-        self._saved_as_copy: set[int] = set()  # storage addresses
+        self._before_loop: Marks | None = None
+        self._warm_up: tuple[int, list[Any], Any] | None = None  # its step, its batches and its loss
+        self._last: Marks = {}  # after the last body that was looked at
+        self._of_generators: set[str] = set()
+        self._of_iterators: set[str] = set()
+        self._copies: set[str] = set()  # the tensors that have been copies of weights
+        self._tensors: dict[str, tuple[weakref.ref[Tensor], Any]] = {}  # with their marks
+        self._weights: dict[torch.Size, list[Tensor]] = {}  # their sampled elements
+        self._hooks_are_due = False
 
     @contextmanager
-    def watching(self, first_attempt: bool) -> Iterator[None]:
-        """Wrap one step. Raises ConfigError if training depends on a changing tensor that is not saved."""
-        if not first_attempt:
+    def watching(self, step: Step) -> Iterator[None]:
+        """Wrap one run of the body."""
+        if self._hooks_are_due:
+            self._hooks_are_due = False
+            if step.first_attempt:  # or no update has followed
+                self._check_hooks()
+        at = step.number - self._first_step
+        is_first = self._before_loop is None
+        if not (
+            is_first or (step.first_attempt and (self._steps < FIRST_STEPS or at in LOOKS or at + 1 in LOOKS))
+        ):
+            self._warm_up = self._warm_up if step.warm_up else None
             yield
-            if self._after_body:  # the body has replaced its batch again, which must not be blamed on a hook
-                self._look_after_body()
             return
-        number = self._steps
-        self._steps += 1
-        if number <= FOLLOWED + 1 or number in LATE_LOOKS:
-            self._look(number)
-        follows = number == FOLLOWED and self._changing and not has_compiled()
-        with self._flow.following(self._alive(self._changing)) if follows else nullcontext():
-            yield
-        if number == FOLLOWED and self._changing:
-            self._look_after_body()
-        if number <= FOLLOWED:
-            self._check_parameters(in_body=True)
+        if is_first:
+            self._last = self._before_loop = self._marks()
+        batches = _batch_marks(step) if is_first or self._warm_up else []
+        self._look_at_tensors(None)
+        yield
+        marks, loss = self._marks(), _mark(step.tally.loss)
+        warm_up, self._warm_up = self._warm_up, (step.number, batches, loss) if step.warm_up else None
+        if warm_up and warm_up[0] == step.number and _same(warm_up[1], batches):
+            self._check_repetition(marks, warm_up[2], loss)
+        if not step.warm_up:
+            self._steps += 1
+            self._check_counters(marks)
+            self._look_at_tensors("body")
+            self._hooks_are_due = True
+        self._last = marks
 
-    def _look_after_body(self) -> None:
-        """Record the script's tensor variables that this step recomputed from their own old values, such as a
-        running average. A restart would lose those values. Other reassigned variables, such as the batch, are
-        not recorded, because they do not depend on their old values."""
-        for name, tensor in self._outside_the_state().items():
-            if name in self._changing and tensor.numel() > 1:
-                self._after_body[name] = weakref.ref(tensor)
-                # A step without samples leaves the last batch where it was.
-                if name in self._flow.sources_of(tensor) and not self._seen[name].is_of(tensor):
-                    self._kept[name] = None
+    def _check_repetition(self, marks: Marks, first_loss: Any, loss: Any) -> None:
+        """Compare ``marks`` with those after the warm-up, which has run the same step."""
+        before = self._before_loop or {}
+        is_explained = _same(first_loss, loss, NOISE)
+        names = _changed(self._last, marks, 0.0 if _same(first_loss, loss) else NOISE)
+        if not (names or is_explained):  # as the previous batch, which both runs leave alike
+            names = _changed(before, self._last) or sorted(self._of_iterators)
+        if (names := [one for one in names if one in before]) and not (
+            is_explained and self._inputs.is_rough
+        ):
+            self._report(self._finding(names, "the loop carries {} from step to step"))
 
-    def _alive(self, names: Iterable[str]) -> dict[str, Tensor]:
-        return {name: tensor for name in names if (tensor := self._seen[name].tensor()) is not None}
+    def _check_counters(self, marks: Marks) -> None:
+        before, inputs = self._before_loop or {}, self._inputs
+        names = [name for name in inputs.stepped if name in marks]
+        for name in _changed(self._last, marks):
+            old, new = self._last[name], marks[name]
+            is_cache = isinstance(old, tuple) and isinstance(new, tuple) and old[0] != new[0]  # it has grown
+            is_best = name in inputs.compared and isinstance(new, float)
+            draws = name in self._of_generators and not (inputs.is_rough or inputs.attributes & SEEDING)
+            if name in before and not is_cache and (name in inputs.updated or is_best or draws):
+                names.append(name)
+        if names:
+            self._report_later(self._finding(names, "training changes {}"))
 
-    def _look(self, number: int) -> None:
-        if number <= FOLLOWED + 1:
-            self._check_parameters(in_body=False)
-        self._saved_as_copy = self._copied_by_state_dicts()
-        found = self._outside_the_state()
-        changed = {name for name in found.keys() & self._seen.keys() if self._seen[name].differs(found[name])}
-        for name, tensor in found.items():
-            if name in changed and self._seen[name].is_of(tensor) and tensor.numel() > 1:
-                self._kept[name] = None
-            elif name in self._after_body and self._after_body[name]() is not tensor:
-                self._kept[name] = None  # a hook has replaced it
-        self._after_body = {}
-        self._changing = changed & self._changing if number > 1 else changed
-        self._seen = {name: _Seen(tensor) for name, tensor in found.items()}
-        if number == FOLLOWED + 1 and (used := sorted(self._changing & self._flow.used)):
-            certain = [name for name in used if name not in self._flow.written]
-            if certain and not self._only_warns:
-                raise _forgotten(certain, "and the next step's loss depends on it")
-            self._kept |= dict.fromkeys(used)
-        exempt = (self._flow.overwritten - self._flow.used) | self._mentioned
-        names = [name for name in self._kept if name not in exempt]
-        if number > FOLLOWED and names and self._trainee.address[1] == 0:
-            self._mentioned.update(names)
-            say(f"training changes {some(names)}, which a restart resets: {REMEDY}")
+    def _check_hooks(self) -> None:
+        marks = self._marks()
+        # A restart also gives a value that a hook only resets, as a cache.
+        names = set(_changed(self._last, marks)).intersection(_changed(self._before_loop or {}, marks))
+        if names:
+            report = self._warn if self._inputs.is_rough else self._report_later
+            report(self._finding(names, "a hook changes {}"))
+        self._look_at_tensors("hooks")
 
-    def _copied_by_state_dicts(self) -> set[int]:
-        """Return the addresses of the tensors that are saved although a ``state_dict`` has only a copy."""
-        recorder = _CopyRecorder()
-        with recorder:
-            for one in self._trainee.content.objects:
-                if not isinstance(one.target, dict):
-                    one.target.state_dict()
-        return recorder.sources
-
-    def _outside_the_state(self) -> dict[str, Tensor]:
-        params = list(self._model.parameters())
-        known = [*self._trainee.tensors, *params, *self._model.buffers(), *(p.grad for p in params)]
-        known += [tensor for one in self._trainee.content.objects for tensor in one.originals]
-        memory = {0, *self._saved_as_copy, *(_memory_of(tensor) for tensor in known if tensor is not None)}
-        return {
-            name: tensor
-            for name, tensor in reachable_tensors(self._model, self._roots).items()
-            if _memory_of(tensor) not in memory
-            and tensor.grad_fn is None
-            and self._buffers.rule_of(name) != "local"
-        }
-
-    def _check_parameters(self, in_body: bool) -> None:
-        """Raise ConfigError if a parameter that is not in the saved state has changed since the last check.
-
-        Copies of the model's parameters are exempt. Parameters that require gradients are also exempt if
-        ``in_body`` is set, which says that the change happened in the loop's body.
-        """
-        alive = self._alive(self._seen).items()
-        changed = {
-            name: tensor
-            for name, tensor in alive
-            if isinstance(tensor, nn.Parameter)
-            and _memory_of(tensor)
-            and self._seen[name].has_other_values(tensor)
-        }
-        refused = []
-        for name, tensor in changed.items():
-            self._seen[name] = seen = _Seen(tensor)
-            self._kept[name] = None
-            if not ((in_body and tensor.requires_grad) or self._is_copy(tensor, seen.elements)):
-                refused.append(name)
-        if refused and not self._only_warns:
-            raise _forgotten(refused, "which is in no state")
-
-    def _is_copy(self, tensor: Tensor, elements: Tensor) -> bool:
-        alike = (param for param in self._model.parameters() if param.shape == tensor.shape)
-        # Of a sharded parameter, another rank may have the elements.
-        return any(
-            local(param).shape != local(tensor).shape
-            or _equal(elements, sampled_elements(param).to(elements))
-            for param in alike
+    def _finding(self, names: Iterable[str], what: str, remedy: str = FROM_THE_STEP) -> str:
+        first, *_ = names = sorted(set(names))
+        if first in self._of_generators:
+            remedy = "draw from torch's global generator, which the Trainer seeds for each microbatch"
+        elif first in self._of_iterators:
+            remedy = "put its samples into the Trainer's data"
+        elif first in self._inputs.stepped:
+            remedy = "give it to the Trainer as scheduler=, or in state="
+        pattern = first.partition(" ")[0] if len(names) == 1 else first.replace("[", ".").partition(".")[0]
+        return (
+            f"{what.format(some(names))}, which a restart would forget: {remedy}; if that is harmless, give "
+            f"the Trainer may_reset={[pattern]}"
         )
 
+    def _is_exempt(self, name: str) -> bool:
+        return any(
+            fnmatchcase(name, one) or f"{name}.".startswith((f"{one}.", f"{one}[", f"{one} "))
+            for one in self._may_reset
+        )
 
-def _equal(one: Tensor, other: Tensor) -> bool:
-    """Compare bytes, which works for every type, and makes a NaN equal to itself."""
-    return torch.equal(one.view(torch.uint8), other.to(one.device).view(torch.uint8))
+    def _marks(self) -> Marks:
+        found = {name: value for name, value in self._inputs.find().items() if not self._is_exempt(name)}
+        self._of_generators = {name for name, value in found.items() if isinstance(value, GENERATORS)}
+        self._of_iterators = {name for name, value in found.items() if isinstance(value, Iterator)}
+        known = self._memory_of_state() if any(isinstance(one, Tensor) for one in found.values()) else set()
+        return {
+            name: _mark(value)
+            for name, value in found.items()
+            if not (isinstance(value, Tensor) and (value.grad_fn is not None or memory_of(value) in known))
+        }
 
+    def close(self) -> None:
+        self._in_loop.discard(self._trainee)
 
-def _forgotten(names: list[str], why: str) -> ConfigError:
-    return ConfigError(f"training changes {some(names)}, {why}, so a restart would train otherwise: {REMEDY}")
+    def _memory_of_state(self) -> set[int]:
+        known: list[Tensor | None] = []
+        for trainee in self._in_loop:
+            params = list(trainee.model.parameters())
+            known += [*trainee.tensors, *params, *trainee.model.buffers(), *(p.grad for p in params)]
+            known += [tensor for one in trainee.content.objects for tensor in one.originals]
+        return {
+            0,
+            *self._inputs.copied_by_state_dicts(),
+            *(memory_of(one) for one in known if one is not None),
+        }
 
-
-def _memory_of(tensor: Tensor) -> int:
-    """Return the address of the storage of a plain, dense tensor, and 0 for any other."""
-    shard = local(tensor)
-    if type(shard) not in (Tensor, nn.Parameter) or shard.layout != torch.strided or shard.is_meta:
-        return 0
-    if shard.is_inference() or shard.is_quantized or shard.is_nested:
-        return 0
-    return shard.untyped_storage().data_ptr()
-
-
-class _Flow:
-    """Tracks where the values of some tensors go in one step, by changing their class to ``_Followed``.
-
-    used:         the names of the tensors whose values from before the step have reached a loss
-    overwritten:  the names of the tensors that the step has overwritten before that could happen
-    written:      those that it has changed in any way before their first use, perhaps wholly
-    """
-
-    def __init__(self) -> None:
-        self.used: set[str] = set()
-        self.overwritten: set[str] = set()
-        self.written: set[str] = set()
-        self._unused: dict[str, tuple[Tensor, _Seen]] = {}
-        self._marked: dict[int, tuple[weakref.ref[Tensor], frozenset[str]]] = {}  # by id, with its sources
-        self._were_marked = dict(self._marked)  # the same, once the step has ended
-        self._entries: dict[Any, frozenset[str]] = {}  # the nodes of the autograd graph at which values enter
-
-    @contextmanager
-    def following(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
-        _Followed.flow = self
-        aliases = {name: tensor.detach() for name, tensor in tensors.items()}  # these are not followed
-        self._unused = {name: (alias, _Seen(alias)) for name, alias in aliases.items()}
-        for name, tensor in tensors.items():
-            self._mark(tensor, frozenset([name]))
-        try:
-            with before_backward(self._note_loss):
-                yield
-        finally:
-            for reference, _ in self._marked.values():
-                if (marked := reference()) is not None:
-                    marked.__class__ = Tensor
-            self._were_marked, self._marked = self._marked, {}
-            self._entries, self._unused = {}, {}
-
-    def sources_of(self, tensor: Tensor) -> frozenset[str]:
-        """Return the names of the followed tensors whose old values have gone into ``tensor``."""
-        reference, names = self._were_marked.get(id(tensor), (None, frozenset[str]()))
-        return names if reference is not None and reference() is tensor else frozenset()
-
-    def _mark(self, tensor: Tensor, names: frozenset[str]) -> None:
-        if type(tensor) is Tensor and not tensor.requires_grad:
-            self._marked[id(tensor)] = weakref.ref(tensor), names
-            tensor.__class__ = _Followed
-
-    def _note_use(self, names: frozenset[str]) -> None:
-        for name in names & self._unused.keys():
-            alias, seen = self._unused.pop(name)
-            if seen.differs(alias):
-                self.written.add(name)
-
-    def _note_loss(self, root: Any) -> None:
-        for node in nodes_of(root):
-            self.used |= self._entries.get(node, frozenset())
-
-    def call(self, func: Any, args: Any, kwargs: Any) -> Any:
-        """Call a torch function with the tracked arguments as plain tensors, and track its result."""
-        inputs = tree_leaves((args, kwargs))
-        followed: dict[int, Tensor] = {id(one): one for one in inputs if type(one) is _Followed}
-        if not followed:  # it lies in a container that torch knows, and ``tree_leaves`` does not
-            return Tensor.__torch_function__(func, (), args, kwargs)  # type: ignore[no-untyped-call]
-        sources = {key: self._marked[key][1] for key in followed if key in self._marked}
-        for one in followed.values():
-            one.__class__ = Tensor
-        result = func(*args, **kwargs)
-        operation = getattr(func, "__name__", "")
-        if operation in OVERWRITING:
-            self.overwritten |= sources.get(id(inputs[0]), frozenset())
-        read = [sources.get(id(inputs[0]), frozenset())] if operation in FIRST_ONLY else sources.values()
-        names = frozenset[str]().union(*read) - self.overwritten
-        if names and not (operation.endswith("_like") or operation.startswith("new_")):
-            for output in tree_leaves(result):
-                if isinstance(output, Tensor) and output.grad_fn is not None:
-                    self._entries[output.grad_fn] = names
-                    self._note_use(names)
-                elif isinstance(output, Tensor):
-                    self._mark(output, names)
-        for key, own in sources.items():
-            self._mark(followed[key], own)
-        return result
+    def _look_at_tensors(self, after: str | None) -> None:
+        """Note all tensors outside the state, and report averages of the weights among those that have
+        changed ``after`` the "body" or the "hooks". A replaced tensor needs a new search, which is slow."""
+        if after is None or self._copies:
+            known = self._memory_of_state()
+            found = {
+                name: tensor
+                for name, tensor in reachable_tensors(self._model, self._hooks).items()
+                if memory_of(tensor) not in known and tensor.grad_fn is None and not self._is_exempt(name)
+            }
+        else:
+            found = {name: one for name, (held, _) in self._tensors.items() if (one := held()) is not None}
+        shapes = {tensor.shape for tensor in found.values()}
+        weights: dict[torch.Size, list[Tensor]] = {}
+        for param in self._model.parameters():
+            if param.shape in shapes and memory_of(param):
+                weights.setdefault(param.shape, []).append(sampled_elements(param))
+        self._copies |= {name for name, one in found.items() if _is_copy(one, weights, is_telling=True)}
+        marks = {name: _mark(tensor) for name, tensor in found.items()}
+        changed = _changed({name: mark for name, (_, mark) in self._tensors.items()}, marks) if after else []
+        changed = [
+            n for n in changed if not (_is_copy(found[n], weights) or _is_copy(found[n], self._weights))
+        ]
+        # In the body, parameters with gradients belong to an inner optimizer, as DiLoCo's.
+        averages = [
+            name
+            for name in changed
+            if (
+                name in self._copies
+                or isinstance(found[name], nn.Parameter)
+                or _is_parallel(found[name], weights)
+            )
+            and (after == "hooks" or not found[name].requires_grad)
+        ]
+        if averages:
+            self._report_later(self._finding(averages, "training changes {}", IN_STATE))
+        elif after == "hooks" and (others := [name for name in changed if found[name].numel() > 1]):
+            self._warn(self._finding(others, "a hook changes {}", IN_STATE))
+        self._tensors = {name: (weakref.ref(found[name]), mark) for name, mark in marks.items()}
+        self._weights = weights
 
 
-class _Followed(Tensor):
-    """A tensor subclass that reports its operations to ``flow``, to trace whether its values reach the
-    loss."""
+def _is_copy(tensor: Tensor, weights: Mapping[torch.Size, list[Tensor]], is_telling: bool = False) -> bool:
+    """Return whether ``tensor`` equals one of ``weights``. Constants, as a new bias, are not ``telling``."""
+    if tensor.shape not in weights:
+        return False
+    own = sampled_elements(tensor)
+    if is_telling and not (own != own[:1]).any():
+        return False
+    # Of a sharded parameter, another rank may have the elements.
+    return any(one.shape != own.shape or _same(own, one.to(own)) for one in weights[tensor.shape])
 
-    flow: ClassVar[_Flow]
 
-    @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return cls.flow.call(func, args, kwargs or {})
+def _is_parallel(tensor: Tensor, weights: Mapping[torch.Size, list[Tensor]]) -> bool:
+    """Return whether the matrix ``tensor`` is a multiple of one of ``weights``, as a sum that began at 0."""
+    if tensor.ndim < 2 or tensor.shape not in weights or not tensor.is_floating_point():
+        return False
+    own = sampled_elements(tensor).float()
+    alike = (one.to(own) for one in weights[tensor.shape] if one.shape == own.shape)
+    return any(torch.cosine_similarity(own, one, dim=0) > 1 - NOISE for one in alike)
+
+
+def _mark(value: Any) -> Any:
+    """Return enough of ``value`` to tell later whether it has changed, also through ``.data``."""
+    if isinstance(value, np.ndarray):
+        is_small = value.dtype.kind in "biuf" and value.size <= MOST_SUMMED
+        return value.shape, float(value.sum()) if is_small else 0, repr(value.flat[:64].tolist())
+    if isinstance(value, Tensor):
+        if not memory_of(value):
+            return (value.shape,)
+        is_summed = value.itemsize > 1 and not value.is_complex() and value.numel() <= MOST_SUMMED
+        return value.shape, sampled_elements(value), local(value).detach().sum() if is_summed else 0
+    if isinstance(value, torch.Generator):
+        return value.get_state().numpy().tobytes()
+    if isinstance(value, GENERATORS):
+        return None if isinstance(value, random.SystemRandom) else pickle.dumps(value)
+    if isinstance(value, LRScheduler):
+        return getattr(value, "last_epoch", 0)
+    return None if isinstance(value, Iterator) else value.item() if isinstance(value, np.generic) else value
+
+
+def _batch_marks(step: Step) -> list[Any]:
+    leaves = tree_leaves([batch.content for batch in step._batches])
+    leaves = tree_leaves(
+        [getattr(one, "__dict__", one) if not isinstance(one, Tensor) else one for one in leaves]
+    )
+    return [_mark(one) for one in leaves if isinstance(one, Tensor | np.ndarray | str | bytes | int | float)]
+
+
+def _changed(old: Marks, new: Marks, tolerance: float = 0.0) -> list[str]:
+    return [name for name in new if name in old and not _same(old[name], new[name], tolerance)]
+
+
+def _same(one: Any, other: Any, tolerance: float = 0.0) -> bool:
+    """Compare two marks. A NaN equals itself, and a cast is no change."""
+    if isinstance(one, tuple | list) and isinstance(other, tuple | list):
+        return len(one) == len(other) and all(
+            _same(*pair, tolerance) for pair in zip(one, other, strict=True)
+        )
+    if isinstance(one, Tensor) and isinstance(other, Tensor):
+        one = one.to(other)
+        if one.shape != other.shape or not (tolerance and one.is_floating_point()):
+            return torch.equal(one.reshape(-1).view(torch.uint8), other.reshape(-1).view(torch.uint8))
+        distance = (one.float() - other.float()).nan_to_num().norm()
+        return bool(distance <= tolerance * other.float().nan_to_num(0, 0, 0).norm())
+    if isinstance(one, float) and isinstance(other, float):
+        return math.isclose(one, other, rel_tol=tolerance) or (math.isnan(one) and math.isnan(other))
+    return isinstance(one, Tensor) == isinstance(other, Tensor) and bool(one == other)

@@ -3,8 +3,10 @@
 The loop's body may run twice, or not at all in a replica that catches up, so it must only compute gradients.
 Changes are detected by tensor version counters. Writes through ``.data`` bypass the counters, so gradient
 norms are compared too (``StepChecks.reads_all``). In a process's first steps, the norms of the state tensors
-are also compared. Any other change is left to the comparison of replicas (design 3.10). What only looks like
-a mistake gets a warning.
+are also compared. Any other change is left to the comparison of replicas (design 3.10).
+
+A mistake with which replicas stay equal, but train another model than the plain loop, ends a new job in its
+first steps. Later, or in a job of an earlier release, it gets a warning (``StateGuards.report``).
 """
 
 from __future__ import annotations
@@ -33,11 +35,14 @@ from ftruntime.train._torch_patches import (
     before_backward,
     before_clipping,
     before_evaluation,
+    before_saving,
     graphs_cut_at,
     scaler_calls_refused,
 )
+from ftruntime.train.membership.failure_report import job_refusal
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.model.bucket_groups import TYPES, WRAPPERS, local
+from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
 
@@ -46,7 +51,8 @@ from .body import Body
 from .forgotten import ForgottenState
 from .gradients import Gradients
 from .loss_graphs import has_float16
-from .pipeline_loss import pipeline_means_noticed
+from .pipeline_loss import pipeline_loss_checked
+from .replica_scope import scope_checked
 from .step import Step
 
 PLAIN_TYPES: Final = (nn.Parameter, DTensor)  # quantised parameters may have no norm
@@ -106,26 +112,53 @@ def _before_steps(trainee: TorchTrainee, hook: Callable[..., None]) -> ExitStack
 
 
 class StateGuards:
-    """Raises ConfigError if the script changes the state of ``trainee`` outside an update."""
+    """Raises ConfigError if the script changes the state of ``trainee`` outside an update.
 
-    def __init__(self, trainee: TorchTrainee) -> None:
+    Up to step ``refuses_until``, a mistake that is given to ``report`` ends the job.
+    """
+
+    def __init__(self, trainee: TorchTrainee, refuses_until: int = -1) -> None:
         self._trainee = trainee
+        self._refuses_until = refuses_until
+        self._number = self._attempts = 0
+        self._is_refused = False
         self._has_changed_data = False  # through ``.data``, which leaves no other trace
         self._warn = functools.cache(say)  # each line once
 
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
         """Raise ConfigError if the wrapped block calls ``optimizer.step()`` or changes the training state."""
-        step._warn = self._warn
-        with _before_steps(self._trainee, _refuse_step):
+        with _before_steps(self._trainee, _refuse_step) as stack:
+            self._begin(step, stack)
             yield
+        self._attempts += 1
         self.check_state()
+
+    def _begin(self, step: Step, body: ExitStack) -> None:
+        self._number = step.number
+        step._report_mistake = self.report
+        if step.warm_up and not self._attempts:
+            body.enter_context(before_saving(self._report_save))
+
+    def report(self, mistake: str) -> None:
+        if self._number <= self._refuses_until:
+            self._is_refused = True
+            raise job_refusal(mistake)
+        self._warn(mistake)
+
+    def _report_save(self, file: str) -> None:
+        self.report(
+            f"the loop saves {file} in its warm-up, so each restart would replace that with the initial "
+            "weights: save under `if job.is_main:`, or at all ranks under `if step.due(every=N):`"
+        )
 
     def state_damage(self) -> str:
         """Return why the training state is not that of a committed step, or "" if it is."""
         trainee = self._trainee
         if trainee.updating:
             return "its update is not finished"
+        if self._is_refused:  # or the mended script would continue from it
+            return "the script that has trained it is refused"
         try:
             is_changed = self._has_changed_data or trainee.content.changed()
         except Exception as error:  # it would hide the error that has ended the loop
@@ -150,6 +183,9 @@ class Guards(StateGuards):
     ``alone`` says that the job has only one rank. The update then uses that rank's own gradients, so the
     loop's body may change them through ``.data``, as a plain loop may. ``first_step`` is the step at which
     the job began.
+
+    forgotten:  finds what a restart would forget, if one can come
+    scope:      the replica's layout, if the script's collectives must not be meant for the whole job
     """
 
     def __init__(
@@ -157,11 +193,12 @@ class Guards(StateGuards):
         trainee: TorchTrainee,
         body: Body,
         alone: bool,
-        forgotten: ForgottenState | None = None,
         first_step: int = 0,
+        refuses_until: int = -1,
     ) -> None:
-        super().__init__(trainee)
-        self._forgotten = forgotten
+        super().__init__(trainee, refuses_until)
+        self.forgotten: ForgottenState | None = None
+        self.scope: ReplicaLayout | None = None
         self._first_step = first_step
         self._changed_at: int | None = None  # the step whose body has last changed the state
         self._model = model = body.model
@@ -170,7 +207,6 @@ class Guards(StateGuards):
         groups = body.groups
         self._names = {param: WRAPPERS.sub("", name) for name, param in model.named_parameters()}
         self._step: Step | None = None
-        self._attempts = 0
         # Each parameter, with its gradient and that one's version as the backward pass left them. The keys
         # are ``id``s, because hashing a tensor calls Python code.
         self._grads: dict[int, tuple[Tensor, Tensor, int]] = {}
@@ -247,12 +283,12 @@ class Guards(StateGuards):
         self._gradients.arrived(param)  # also if a custom function gave None, as it may at only one rank (!)
 
     def _check_second_loss(self, first: bool) -> None:
-        """Warn if a later loss of a microbatch trains other optimizers than the first loss did.
+        """Report if a later loss of a microbatch trains other optimizers than the first loss did.
         Unnamed losses are averaged as chunks of one loss, which would be wrong for two such losses."""
         if first:
             self._reached_first = self._reached
         elif self._reached and self._reached_first and self._reached != self._reached_first:
-            self._warn(
+            self.report(
                 "two losses of a microbatch train different optimizers, and are averaged as one: give "
                 'the Trainer losses={"critic": critic, ...}, and write step.backward(loss, name="critic")'
             )
@@ -275,9 +311,9 @@ class Guards(StateGuards):
         """Raise ConfigError if the wrapped block steps the optimizer, clips, or modifies gradients or
         state."""
         self._step = step
-        step._warn = self._warn
         step.after_loss = self._check_second_loss
         with _before_steps(self._trainee, self._refuse_step) as stack:
+            self._begin(step, stack)
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(before_clipping(self._refuse_clipping))
             stack.enter_context(around_backward(self._gradients.any_backward))
@@ -288,12 +324,14 @@ class Guards(StateGuards):
                 stack.enter_context(scaler_calls_refused(self._trainee.scaler, **refusals))
             elif self._attempts < ATTEMPTS_COMPARED and self._trainee.address == (0, 0):
                 stack.enter_context(before_backward(self._warn_of_float16))
-            if self._forgotten is not None:
-                stack.enter_context(self._forgotten.watching(step.first_attempt))
+            if self.forgotten is not None:
+                stack.enter_context(self.forgotten.watching(step))
             if self._attempts < ATTEMPTS_COMPARED:
                 stack.enter_context(self._norms_of_state_kept(step.number))
             if not self._attempts:
-                stack.enter_context(pipeline_means_noticed(step))
+                stack.enter_context(pipeline_loss_checked(step, self.report))
+                if self.scope is not None and step.number <= self._refuses_until:
+                    stack.enter_context(scope_checked(step, self._model, self.scope, self.report))
             step.after_last_loss = functools.partial(self._after_last_loss, stack.enter_context(ExitStack()))
             yield
         self._step = None
@@ -430,6 +468,8 @@ class Guards(StateGuards):
 
     def close(self) -> None:
         self._hooks.close()
+        if self.forgotten is not None:
+            self.forgotten.close()
 
 
 def _is_part(grad: Tensor) -> bool:

@@ -95,34 +95,46 @@ def trained_by(checkpoint: Path, step: int) -> Run | None:
     return run_of(next((path for path in reversed(originals) if step_in(path) == step), checkpoint))
 
 
-def warn_of_ended_phase(checkpoint: Path, own: Run, schedulers: Collection[str]) -> None:
-    """Warn if the phase that has ended in ``checkpoint`` had other rates. That is not refused, because a
-    script may change one rate for all its phases while a later one trains."""
+def rates_of_ended_phase(checkpoint: Path, own: Run, schedulers: Collection[str], warns: bool) -> str:
+    """Return how the rates differ from those of the phase that has ended in ``checkpoint``, or "". That is
+    refused only if all phases have ended: a script may change one rate for all while a later one trains."""
+    changes: list[Change] = []
     with contextlib.suppress(OSError, BadCheckpoint):  # loading it reports that
         earlier = request(lambda: run_of(checkpoint))
-        if earlier and (changes := rate_changes(earlier, own, schedulers)):
-            say(
-                f"this phase has ended, so changing {listed(changes)} trains nothing, and its model is the "
-                "earlier launch's: for a new experiment, give another --folder"
-            )
+        changes = rate_changes(earlier, own, schedulers) if earlier else []
+    if changes and warns:
+        say(
+            "this phase has ended, so its model is the earlier launch's, although this start changes "
+            f"{listed(changes)}: for a new experiment, give another --folder"
+        )
+    return listed(changes) if changes else ""
 
 
 class FinishedJob:
-    """Checks a start against the job that ``resumption`` has found. A replica's ranks use it together."""
+    """Checks a start against the job that ``resumption`` has found. A replica's ranks use it together.
+    ``ended_rates`` is what the script has changed in earlier phases (``rates_of_ended_phase``)."""
 
     def __init__(
-        self, me: Environment, trainee: TorchTrainee, resumption: Resumption, schedulers: Collection[str]
+        self,
+        me: Environment,
+        trainee: TorchTrainee,
+        resumption: Resumption,
+        schedulers: Collection[str],
+        ended_rates: str = "",
     ) -> None:
         self._me = me
         self._trainee = trainee
         self._resumption = resumption
         self._schedulers = schedulers
+        self._ended_rates = ended_rates if resumption.rules else ""
         self._own = resumption.as_requested()
         self._step, self.ledger, self._checkpoint = resumption.newest_saved()
         self._put_off: list[Callable[[], object]] = []
         run = resumption.predecessor if resumption.holds_own_state else None
         self.may_refuse = bool(
-            self._step and run and (resumption.short_schedule or rate_changes(run, self._own, schedulers))
+            self._step
+            and run
+            and (self._ended_rates or resumption.short_schedule or rate_changes(run, self._own, schedulers))
         )
 
     def write(self, act: Callable[[], object]) -> None:
@@ -144,9 +156,10 @@ class FinishedJob:
             has_less_data = earlier is not None and earlier.config.stream_ends != config.stream_ends
             is_past_end = 0 < until < self._step or (until != self._step and has_less_data)
             changes = rate_changes(earlier, self._own, self._schedulers) if earlier else []
-            if changes and not is_past_end and self._is_second_experiment():
+            what = listed(changes) if changes and self._is_second_experiment() else self._ended_rates
+            if what and not is_past_end:
                 why = (
-                    f"the job has ended at step {self._step}, so changing {listed(changes)} would train "
+                    f"the job has ended at step {self._step}, so changing {what} would train "
                     f"nothing: {self._remedy()}"
                 )
                 write_failure(FailureRecord(self._step, _JOB_FINISHED, why))

@@ -42,6 +42,7 @@ from ftruntime.train.model.replica_collectives import at_first_rank, largest
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ._object_names import edits_since
+from .phase_edits import PhaseEdits
 
 POLL_S: Final = 0.5
 MAIN_IS_THROUGH: Final = "main-rank-is-through"  # an empty file: the main rank has reached the next Trainer
@@ -57,12 +58,18 @@ class Phase:
     is_new:   whether the job has finished the previous phase and not yet begun this one
     is_main:  whether this rank exports a finished phase's model, and has yet to reach the next Trainer
     seed:     torch's seed when this process made the Trainer, and ``last_seed`` when it made the one before
+    files:    the digests of the script's source
+    edits:    what the script has done to the last phase's model since its loop
+    rates:    the changes of rates in this and earlier phases that have ended, and so train nothing
     """
 
     seed = 0
+    edits: PhaseEdits | None = None
+    rates = ""
 
     def __init__(self, me: Environment, earlier: tuple[PhaseEnd, ...] = (), last_seed: int = 0) -> None:
         self.last_seed = last_seed
+        self.files: dict[str, str] = {}
         self._me = me
         self.earlier = earlier
         self.end: PhaseEnd | None = None
@@ -164,7 +171,7 @@ class Phase:
             with contextlib.suppress(OSError):  # the last checkpoint reports such a disk
                 write_note(folder_of(self._me.checkpoints, head.chain[0].lineage) / STOPPED, head.until)
 
-    def following(self, head: Head | None) -> Phase:
+    def following(self, head: Head | None, edits: PhaseEdits | None = None) -> Phase:
         """Move on from this phase, when the script reaches its next Trainer.
 
         If the job had finished this phase before this process reached it, return the next phase. Otherwise
@@ -184,9 +191,15 @@ class Phase:
             self._write(lambda: write_end(folder, end))
         if self.is_main or (self.end is None and me.replica == end.main and me.position == 0):
             with contextlib.suppress(OSError):  # at worst a later life exports again
+                if edits is not None:
+                    edits.note(folder)
                 durable(folder / MAIN_IS_THROUGH)
         if self.end is not None:
-            return Phase(me, (*self.earlier, end), self.seed)
+            if edits is not None and self._has_just_ended and me.position == 0:
+                edits.compare(folder)
+            following = Phase(me, (*self.earlier, end), self.seed)
+            following.edits, following.rates = edits, self.rates
+            return following
         write_failure(FailureRecord(end.step, NEXT_PHASE, f"it begins phase {self.number + 1}"))
         largest(0)  # a barrier: the launcher ends all ranks when the first one exits
         if me.position == 0:

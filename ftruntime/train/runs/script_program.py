@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import hashlib
 import os
@@ -59,6 +60,11 @@ UNSEEDED: Final = (
     'config={"same_data": False} accepts data that differs'
 )
 WRITTEN: Final = b"\0"  # stands for the content of a file that the script writes
+WORLD_SIZE: Final = ("get_world_size", "world_size", "num_processes")  # of torch, Fabric and Accelerate
+# These are no code of the script, also if they are installed as editable.
+FRAMEWORKS: Final = tuple(
+    f"{name}/" for name in "torch torchtitan megatron transformers accelerate emulator conformance".split()
+)
 MOST_FILE_BYTES: Final = 1 << 20
 MOST_PARTS: Final = 64  # of a sketch, which keeps it at 4 kB
 # These are secret, or say where a process runs, and so rightly differ between replicas.
@@ -83,6 +89,7 @@ class ScriptProgram:
         self._me = me
         self._buffers = buffers
         sources, versions = _modules()
+        self.world_size_reader = _world_size_reader(sources) if me.replicas > 1 else ""
         texts = sources | _settings_files(me)
         *of_ranks, trained = distinct_each(
             {name: "" for name, text in texts.items() if text == WRITTEN},
@@ -329,6 +336,31 @@ def _modules() -> tuple[dict[str, bytes], dict[str, str]]:
             depth = 1 + name.count(".") + file.endswith("__init__.py")
             files |= _read("/".join(Path(file).parts[-depth:]), Path(file))
     return files, versions
+
+
+def _world_size_reader(sources: Mapping[str, bytes]) -> str:
+    """Return a line of the script's own files that reads the world size, or "" if one calls ``job_size``."""
+    found = ""
+    for name, text in sources.items():
+        if name.startswith(FRAMEWORKS) or not re.search(rb"(?i)world_size|num_processes|job_size", text):
+            continue
+        with contextlib.suppress(SyntaxError):  # it was edited since its import
+            for node in ast.walk(ast.parse(text)):
+                if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("job_size"):
+                    return ""
+                if isinstance(node, ast.expr) and _reads_world_size(node):
+                    found = found or f"line {node.lineno} of {name}"
+    return found
+
+
+def _reads_world_size(node: ast.expr) -> bool:
+    if isinstance(node, ast.Call):
+        called = ast.unparse(node.func).rpartition(".")[2]
+        is_lookup = called in ("get", "getenv") and node.args
+        return called == "get_world_size" or bool(is_lookup and ast.unparse(node.args[0]) == "'WORLD_SIZE'")
+    if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Load):
+        return ast.unparse(node.slice) == "'WORLD_SIZE'"
+    return isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load) and node.attr in WORLD_SIZE
 
 
 def _variables(sources: Iterable[bytes]) -> dict[str, str]:

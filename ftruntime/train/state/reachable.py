@@ -6,10 +6,10 @@ import contextlib
 import inspect
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import islice
-from types import FrameType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, Final
 
 from torch import Tensor, nn
@@ -33,7 +33,8 @@ def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str
     """Return the tensors that ``roots`` and the variables of the calling code lead to, by name. The
     parameters and buffers of ``model`` are left out."""
     own = set(model.modules())
-    waiting = deque((name, value, 0) for name, value in (*_variables(inspect.currentframe()), *roots.items()))
+    variables = [one for _, _, of_frame in own_frames() for one in _public(of_frame)]
+    waiting = deque((name, value, 0) for name, value in (*variables, *roots.items()))
     seen: dict[int, object] = {}  # it keeps the objects alive, so that no other gets the same id
     found: dict[str, Tensor] = {}
     while waiting and len(seen) < MOST_OBJECTS:
@@ -53,42 +54,16 @@ def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str
     return found
 
 
-def reachable_values(roots: Iterable[tuple[str, object]], exempt: Iterable[object]) -> dict[str, str]:
-    """Return the numbers and strings that ``roots`` lead to, as text by name. The search does not enter the
-    ``exempt`` objects, nor those of libraries other than modules and namespaces."""
-    waiting = deque(roots)
-    seen = {id(one): one for one in exempt}
-    found: dict[str, str] = {}
-    while waiting and len(seen) + len(found) < MOST_OBJECTS:
-        name, value = waiting.popleft()
-        kind = type(value)
-        if issubclass(kind, int | float | str | None):
-            found.setdefault(name, repr(value[:MOST_ITEMS] if isinstance(value, str) else value))
-        elif id(value) not in seen and not issubclass(kind, PLAIN):
-            seen[id(value)] = value
-            if issubclass(kind, nn.Module):
-                inside = (vars(value) | vars(value)["_modules"]).items()
-                waiting += [(f"{name}.{key}", item) for key, item in inside if key not in INTERNAL_ATTRIBUTES]
-            elif kind is FunctionType:
-                waiting += [*_inside(name, value), *_used_globals(value)]
-            elif not _is_foreign(kind) or kind.__module__ in ("types", "argparse", "functools"):
-                with contextlib.suppress(RuntimeError):  # another thread has changed a container
-                    waiting += _inside(name, value)
-    return found
-
-
-def _used_globals(function: Any) -> list[tuple[str, Any]]:
-    """Return the globals that a function of the script names. All others would lead through its library."""
-    found = function.__globals__
-    names = function.__code__.co_names if _is_own_code(found) else ()
-    return _public({name: found[name] for name in names if name in found})
-
-
-def _variables(frame: FrameType | None) -> Iterator[tuple[str, Any]]:
+def own_frames() -> list[tuple[CodeType, int, dict[str, Any]]]:
+    """Return the code, the line and the variables of each of the script's frames, the innermost first."""
+    found = []
+    frame = inspect.currentframe()
     while frame is not None:
         if _is_own_code(frame.f_globals):
-            yield from _public(_variables_of(frame)) + _public(frame.f_globals)
+            local = _variables_of(frame)
+            found.append((frame.f_code, frame.f_lineno, local | frame.f_globals | local))
         frame = frame.f_back
+    return found
 
 
 def _inside(name: str, value: Any) -> Iterator[tuple[str, Any]]:
