@@ -56,27 +56,30 @@ def is_promised(faults: Iterable[AnyFault], shape: JobShape) -> bool:
     lost = {fault.replica for fault in faults if isinstance(fault, GONE)}
     # A zombie that has no successor is fenced by nobody: to the store it lives, and no peer reaches it.
     unfenced = {fault.replica for fault in faults if isinstance(fault, LEAVES_ZOMBIE)} & lost
-    lost.update(*(_out_of_retries(fault, shape) for fault in faults))
-    if unfenced or len(lost) > shape.replicas - shape.min_replicas:
+    failing = {replica for fault in faults for replica in _failing(fault, shape)}
+    lasting = (fault for fault in faults if (getattr(fault, "duration", None) or 0.0) >= RETRIES_SECONDS)
+    out_of_retries = {replica for fault in lasting for replica in _failing(fault, shape)}
+    if out_of_retries and len(failing) > shape.replicas / 2:  # the launcher then ends the whole job
+        return False
+    if unfenced or len(lost | out_of_retries) > shape.replicas - shape.min_replicas:
         return False
     losses = [fault for fault in faults if isinstance(fault, LOSES_HEAD)]
     return not losses or _heads_are_known(losses, faults, shape)
 
 
-def _out_of_retries(fault: AnyFault, shape: JobShape) -> frozenset[int]:
-    """Return the replicas whose starts ``fault`` fails until the launcher gives up: it gives them another
-    program, or cuts their own ranks off from each other."""
-    if isinstance(fault, OtherProgram) and fault.duration >= RETRIES_SECONDS:
+def _failing(fault: AnyFault, shape: JobShape) -> frozenset[int]:
+    """Return the replicas whose starts fail for as long as ``fault`` lasts: it gives them another program,
+    or cuts their own ranks off from each other."""
+    if isinstance(fault, OtherProgram):
         return fault.target().replicas(shape)
     if isinstance(fault, MessageDelay | MessageReorder):
         if fault.groups is not None or fault.seconds <= RESET_SECONDS:
             return frozenset()
     elif not isinstance(fault, LinkFlap):
         return frozenset()
-    if fault.duration < RETRIES_SECONDS or shape.ranks_per_replica == 1:
-        return frozenset()
     replicas = fault.target().replicas(shape)
-    return frozenset() if fault.link is not None and len(replicas) > 1 else replicas
+    is_between = shape.ranks_per_replica == 1 or (fault.link is not None and len(replicas) > 1)
+    return frozenset() if is_between else replicas
 
 
 def _heads_are_known(losses: Sequence[AnyFault], faults: tuple[AnyFault, ...], shape: JobShape) -> bool:

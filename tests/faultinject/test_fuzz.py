@@ -113,6 +113,10 @@ NOT_PROMISED = {
     ],
     "too many run out of retries": [LinkFlap(at=1.0, replica=r, duration=2000.0) for r in (0, 1)],
     "too many are not admitted for long": [OtherProgram(at=1.0, replica=r, duration=2000.0) for r in (0, 1)],
+    "one runs out of retries while most keep failing": [
+        LinkFlap(at=1.0, replica=0, duration=2000.0),
+        LinkFlap(at=1.0, replica=1, duration=50.0),
+    ],
     "too many are gone for ever": [ReplicaLostForEver(at=1.0, replica=r) for r in (0, 1)],
     "a zombie that nobody succeeds": [
         Zombie(at=1.0, replica=0, delay=5.0),
