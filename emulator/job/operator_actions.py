@@ -21,7 +21,6 @@ class OperatedLauncher(Launcher):
         self.hung_from_start: dict[Life, tuple[Position, ...]] = {}
         self._misconfigured: dict[Replica, bool] = {}  # whether in its program, and not in its settings
         self.other_programs: set[Life] = set()
-        self._refused: set[Replica] = set()
 
     def _order(self, life: Life) -> Start:
         replica = life[0]
