@@ -48,13 +48,13 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
     "Limits and network": {
         "FTHSDP_NOTICE_SECONDS": (
             f"`{limits.NOTICE_S:g}`",
-            "How long a process may take to save its state after SIGTERM. "
+            "How long the scheduler waits after SIGTERM. A process ends after this time unless it is saving. "
             "With 0, no error leads to a save either.",
         ),
         "FTHSDP_HANG_SECONDS": (
             f"`{limits.HANG_S:g}`",
             "A rank that is stuck, or cannot join, for this long exits, and so does a job that lacks hosts. "
-            "A last save without SIGTERM is tried for this long. "
+            "A last save may stand still for this long. "
             "The warm process gets at least the default for its imports. With 0 it waits for ever.",
         ),
         "FTHSDP_HOST": ("the host name", "The name under which a node's machine has its [record](hosts.md)."),

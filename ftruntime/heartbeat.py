@@ -21,7 +21,7 @@ from .failure_record import FailureRecord
 
 VARIABLE: Final = "FTHSDP_HEARTBEAT"
 ON_HOST: Final = 1 << 31  # is set in a site, unless its line waits for a device or for other ranks
-_BEAT: Final = struct.Struct("qqqdq")  # its number, then four fields of ``Vitals``
+_BEAT: Final = struct.Struct("qqqdii")  # its number, then five fields of ``Vitals``
 _SITE: Final = struct.Struct("I")
 _SITE_OFFSET: Final = _BEAT.size + 4  # after a beat, one byte holds the launcher's order, and one a prompt
 _SLOT_BYTES: Final = _SITE_OFFSET + _SITE.size
@@ -76,6 +76,7 @@ class Vitals(NamedTuple):
     is_cut_off:  some rank keeps failing the trials of the all-reduce
     site:      a checksum of the stack at which a busy rank stands, preferably one with ``ON_HOST``
     unchanged_s:  for how long ``condition`` and ``advances`` had lasted when the node joined its launcher
+    is_saving:  some rank takes part in a last save, and ends by itself if that hangs
     """
 
     condition: Condition = Condition.UNWATCHED
@@ -86,6 +87,7 @@ class Vitals(NamedTuple):
     site: int = 0
     unchanged_s: float = 0.0
     cleanup: Cleanup | None = None
+    is_saving: bool = False
 
 
 def combined(parts: Sequence[Vitals]) -> Vitals:
@@ -93,6 +95,7 @@ def combined(parts: Sequence[Vitals]) -> Vitals:
     return highest._replace(
         advances=sum(part.advances for part in parts),
         is_cut_off=any(part.is_cut_off for part in parts),
+        is_saving=any(part.is_saving for part in parts),
         site=max((part.site for part in parts), default=0),
         cleanup=_combined_cleanup([part.cleanup for part in parts if part.cleanup]),
     )
@@ -149,18 +152,20 @@ class Slot(NamedTuple):
         os.close(self.file)
 
     def write(self, beat: int, vitals: Vitals) -> None:
-        content = _BEAT.pack(beat, vitals.condition, vitals.advances, vitals.round_s, vitals.is_cut_off)
+        flags = vitals.is_cut_off, vitals.is_saving
+        content = _BEAT.pack(beat, vitals.condition, vitals.advances, vitals.round_s, *flags)
         os.pwrite(self.file, content, self.offset)
         os.pwrite(self.file, _SITE.pack(vitals.site), self.offset + _SITE_OFFSET)
 
     def read(self) -> tuple[int, Vitals]:
         """Return the number of the last heartbeat, and its content."""
         content = os.pread(self.file, _SLOT_BYTES, self.offset)
-        beat, condition, advances, round_s, is_cut_off = _BEAT.unpack_from(content)
+        beat, condition, advances, round_s, is_cut_off, is_saving = _BEAT.unpack_from(content)
         (site,) = _SITE.unpack_from(content, _SITE_OFFSET)
         if content[_BEAT.size + 1]:
             condition = Condition.DEBUGGED
-        return beat, Vitals(Condition(condition), advances, round_s, is_cut_off=bool(is_cut_off), site=site)
+        vitals = Vitals(Condition(condition), advances, round_s, site=site)
+        return beat, vitals._replace(is_cut_off=bool(is_cut_off), is_saving=bool(is_saving))
 
     @property
     def _cleanup_offset(self) -> int:

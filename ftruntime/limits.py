@@ -20,7 +20,7 @@ LIVES_KEPT: Final = 16  # of a rank, whose journals and error output stay on dis
 
 
 def notice_seconds(variables: Mapping[str, str] = os.environ) -> float:
-    """Return how long a process may take to exit after SIGTERM. With 0 it exits at once."""
+    """Return how long a process may take to exit after SIGTERM, unless it saves. With 0 it exits at once."""
     return _amount(variables, "FTHSDP_NOTICE_SECONDS", NOTICE_S, "seconds")
 
 

@@ -69,6 +69,14 @@ def _goes_back_during_a_save(r: Random, history: History) -> History:
     return _with(slow, order)
 
 
+def _last_save_is_slow(r: Random, history: History) -> History:
+    """The scheduler waits for longer than is usual, and the save needs that."""
+    save_s = spread(r, 20, 150)
+    seconds = round(history.step_s + 2 * save_s + r.uniform(10, 60))
+    notice = _fault("notice", point="compute.launch", step=r.randint(1, 4), seconds=seconds)
+    return _with(replace(history, save_s=save_s, has_bucket=False), notice)
+
+
 def _writer_loses_the_storage(r: Random, history: History) -> History:
     """The replica that writes the initial state for all cannot even say that it has failed."""
     save_s = spread(r, 3, 6)
@@ -110,4 +118,10 @@ def _error_meets_cleanup(r: Random, history: History) -> History:
     return _with(replace(history, habits=habits), error, *others)
 
 
-_ANY_JOB: Final = (_hang_is_interrupted, _hang_is_interrupted, _store_keeps_failing, _goes_back_during_a_save)
+_ANY_JOB: Final = (
+    _hang_is_interrupted,
+    _hang_is_interrupted,
+    _store_keeps_failing,
+    _goes_back_during_a_save,
+    _last_save_is_slow,
+)

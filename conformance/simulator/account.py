@@ -48,6 +48,7 @@ class Account:
     has_taken_over: a retry has dealt the samples of a replica that dropped out to the others
     is_state_lost:  a fault has hit the last replica that held the newest state
     unsaveable_s:   for how long faults have kept saves from succeeding, in all
+    grace_s:        how long the scheduler waits after its SIGTERM to the whole job
     """
 
     def __init__(self, history: History) -> None:
@@ -64,7 +65,7 @@ class Account:
         self.charges: list[Charge] = []
         self.may_fail_job = False
         self.is_state_lost = self.has_taken_over = False
-        self.unsaveable_s = 0.0
+        self.unsaveable_s = self.grace_s = 0.0
         self.stalled_s = 0.0
         self._last_saves: list[Cost] = []
         self._has_lost_quorum = False
@@ -126,6 +127,8 @@ class Account:
 
     def last_save_s(self) -> float:
         """Return for how long faults may delay a last save before it may fail."""
+        if self._last_saves == [costs.PREEMPTION] and self.grace_s and not self.unsaveable_s:
+            return min(self.grace_s - costs.KILL_MARGIN_S, costs.PATIENT_SAVE_S)
         is_hurried = costs.PREEMPTION in self._last_saves or costs.TAKEOVER in self._last_saves
         return costs.LAST_SAVE_S if is_hurried else costs.PATIENT_SAVE_S
 

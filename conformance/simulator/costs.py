@@ -16,8 +16,9 @@ PLAIN_STEP_S: Final = 10.0  # with longer steps, the bounds of silent faults gro
 BRIEF_S: Final = 8.0  # a shorter silence restarts nothing
 GRACE_S: Final = 100.0  # a shorter network outage loses no step
 HOST_GRACE_S: Final = 50.0  # the same if it hits one of a replica's hosts, and there is a spare
-LAST_SAVE_S: Final = 22.0  # what a last save may need after SIGTERM
+LAST_SAVE_S: Final = 22.0  # what a last save may need after SIGTERM, if other faults disturb it
 PATIENT_SAVE_S: Final = 580.0  # the same without SIGTERM
+KILL_MARGIN_S: Final = 8.0  # of the scheduler's time after SIGTERM, which no save may need
 SPARED_WAIT_S: Final = 50.0  # a shorter wait of the script restarts nothing
 WAIT_RESTARTS: Final = 2  # after so many at one line, a stall there may get the full limit
 TIMEOUTS_S: Final = {"chunk": 10.0, "round": 60.0, "close": 120.0}  # the defaults that a history may raise
@@ -149,8 +150,9 @@ TABLE: Final = (
 
 NOTES: Final = f"""\
 - *Alone* means that fewer than `min_replicas` survive, as in any job of one replica.
-- After SIGTERM, no step is lost if one step and two saves take under {LAST_SAVE_S:g} s, or
-  {LAST_SAVE_S - WITHOUT_STORE_S:g} s if the store is lost too. A paused replica may exit without a save.
+- After SIGTERM, no step is lost if the scheduler waits for one step, two saves and {KILL_MARGIN_S:g} s.
+  Beside other faults, the step and the saves must take under {LAST_SAVE_S:g} s, or
+  {LAST_SAVE_S - WITHOUT_STORE_S:g} s if the store is lost. A paused replica may exit without a save.
 - Without SIGTERM, unsaved steps may be lost if the last save takes over {PATIENT_SAVE_S:g} s. The same limit
   applies to a rank that waits while it holds the GIL, or inside an update.
 - If other hosts can take over, a network outage of over {GRACE_S:g} s may lose the unsaved steps. The limit

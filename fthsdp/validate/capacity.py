@@ -245,8 +245,8 @@ def notice(job: PlannedJob) -> Check:
     given = job.checkpoints.notice_seconds
     used, limit = storage_seconds(job), given or NOTICE_S
     mend = (
-        f"raise FTHSDP_NOTICE_SECONDS and checkpoints.notice_seconds to {math.ceil(SPARE * used)}, or a "
-        "preemption loses the steps since the last checkpoint"
+        f"raise the scheduler's grace period and checkpoints.notice_seconds to {math.ceil(SPARE * used)}, "
+        "or a preemption loses the steps since the last checkpoint"
     )
     return Check(
         name="save at SIGTERM",

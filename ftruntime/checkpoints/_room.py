@@ -20,7 +20,7 @@ from .rotation import _delete_if_own
 from .runs import INITIAL
 
 NO_ROOM: Final = "the disk has no room for the next one"
-SPARED: Final = 2  # the newest checkpoints, which are never deleted ahead of a save
+SPARED: Final = 2  # the newest checkpoints, which are not deleted ahead of a save unless it all but fits
 
 
 def copies_needed(kept: int) -> int:
@@ -48,25 +48,34 @@ class JobDisk:
     def _may_go(self, path: Path) -> bool:
         return not (path.name.endswith(MILESTONE) or path.name in self._bases or is_kept(path))
 
-    def make_room(self, step: int) -> bool:
+    def make_room(self, step: int, all_but_fits: bool = False) -> bool:
         """Delete one checkpoint ahead of a save of ``step``, and return whether any could go. It is the next
         that rotation would delete, or else one that a rollback has given up, or else an early end that is
-        older than the newest ``checkpoints_kept``."""
+        older than the newest ``checkpoints_kept``.
+
+        If the save ``all_but_fits``, it lacks little room, as for its seal. Then one more may go last,
+        since the save is sure to take its place. Otherwise the room that was made for it would be wasted.
+        """
         given_up = [path for path in self._saved if not is_valid(path)]
         valid = [path for path in self._saved if path not in given_up and step_in(path) <= step]
         valid = [path for path in valid if not path.name.endswith(SKIPPING)]
         trusted = [path for path in valid if _rotates(path)][-1:]  # later candidates may be withdrawn
-        for path in (*valid[: -self._spared], *given_up):
-            if self._may_go(path) and path not in trusted:
-                for part in (path, *path.parent.glob(f"{path.name}.part-*")):  # it may point to its draft
-                    _delete_if_own(part, NO_ROOM)
-                self._saved.remove(path)
-                return True
+        if self._delete_first([*valid[: -self._spared], *given_up], trusted):
+            return True
         if self._folder in self._all_runs:
             ends = EarlyEnds(self._folder, step, self._all_runs)
             kept = max(SPARED, self._all_runs[self._folder].config.checkpoints_kept)
             for path in (path for path in ends.paths[:-kept] if path not in trusted):
                 ends.delete(path, NO_ROOM)
+                return True
+        return all_but_fits and self._delete_first(valid[: 1 - self._spared], trusted)
+
+    def _delete_first(self, paths: list[Path], trusted: list[Path]) -> bool:
+        for path in paths:
+            if self._may_go(path) and path not in trusted:
+                for part in (path, *path.parent.glob(f"{path.name}.part-*")):  # it may point to its draft
+                    _delete_if_own(part, NO_ROOM)
+                self._saved.remove(path)
                 return True
         return False
 

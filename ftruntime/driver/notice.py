@@ -21,9 +21,13 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 class Notice:
     """Calls ``act`` on the event loop when a termination signal (``SIGNALS``) arrives, even while the main
     thread is in native code. This lasts until ``close``, and skips signals that already have a handler. It
-    does nothing if the script handled SIGTERM before any driver did, or outside the main thread."""
+    does nothing if the script handled SIGTERM before any driver did, or outside the main thread.
 
-    def __init__(self, loop: Loop, act: Callable[[], object]) -> None:
+    is_saving:  whether its driver takes part in a last save that does not hang
+    """
+
+    def __init__(self, loop: Loop, act: Callable[[], object], is_saving: Callable[[], bool] = bool) -> None:
+        self.is_saving = is_saving
         self.tell: Callable[[], None] = lambda: loop.call(act)
         self.may_exit = threading.Event()  # its driver needs the process no longer
         self._handler: _Handler | None = None
@@ -39,11 +43,16 @@ class Notice:
             loop.call(lambda: loop.watch(handler.wakeups, READ, handler.woken))
 
     def wait_for_others(self, seconds: float) -> None:
-        """Block until the process's other drivers have saved too, for at most ``seconds`` each."""
+        """Block until the process's other drivers have saved too, or have not been saving for ``seconds``."""
         self.may_exit.set()
         for notice in self._handler.notices if self._handler else ():
             notice.tell()  # it may be younger than the signal
-            notice.may_exit.wait(seconds)
+            while not notice.may_exit.wait(seconds) and notice.is_saving():
+                pass
+
+    def is_any_saving(self) -> bool:
+        """Whether any driver of the process is saving."""
+        return any(notice.is_saving() for notice in (self._handler.notices if self._handler else ()))
 
     def close(self) -> None:
         """Give the signals back, if this is the last. Call it on the main thread, once the loop has ended."""

@@ -135,6 +135,7 @@ class Watchdog:
         self.step_s = 0.0
         self.is_debugged = self.is_seeking = False
         self.is_cut_off: Callable[[], bool] = bool  # for the heartbeat
+        self.is_saving: Callable[[], bool] = bool  # likewise
         self._slot: Slot | None = None
         self._beats = self._advances = 0
 
@@ -258,4 +259,4 @@ class Watchdog:
         vitals = Vitals(
             condition, self._advances, self._round_s, is_cut_off=self.is_cut_off(), site=self._slowest().site
         )
-        self._slot.write(self._beats, vitals)
+        self._slot.write(self._beats, vitals._replace(is_saving=self.is_saving()))

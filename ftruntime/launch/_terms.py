@@ -105,6 +105,13 @@ class Term:
             return "open"
         return earlier.state if earlier else "ended"
 
+    def earlier_written_s(self) -> float | None:
+        """Return when the term before this one last wrote its note, or None if that cannot be read. While it
+        is "saving" it does so every ``POLL_S``, and so shows that its launcher is alive."""
+        with contextlib.suppress(OSError):
+            return within(JOIN_S, lambda: self._file(self.number - 1).stat().st_mtime)
+        return None
+
     def watch(self, superseded: Callable[[str], object]) -> None:
         """Call ``superseded``, on another thread, with the host of the next term's launcher."""
         self._watcher = threading.Thread(target=self._poll, args=(superseded,), name="ft-term", daemon=True)
@@ -128,7 +135,8 @@ class Term:
             self._wake.clear()
             is_last = self._is_closed
             with contextlib.suppress(OSError, ConfigError):  # an outage of the storage must not end the job
-                if (note := msgspec.structs.replace(self._note, state=self._state)) != self._note:
+                note = msgspec.structs.replace(self._note, state=self._state)
+                if note != self._note or note.state == "saving":
                     write_note(self._file(self.number), note)
                     self._note = note
                 if is_last or (later := self._read(next_number)) is None:

@@ -77,7 +77,7 @@ from .ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job
 from .ranks.meeting import MeetingPoint
 from .ranks.parent_death import bound
 from .ranks.processes import Process, ThisMachine, raise_file_limit
-from .ranks.signals import on_notice
+from .ranks.signals import after_last_save, on_notice
 from .ranks.torchrun import RankLogs, Torchrun
 from .ranks.warm_ranks import WarmRanks
 from .rules.gpu_loss import GpuLoss, LocalGpus
@@ -644,12 +644,12 @@ class LaunchedJob:
         if self._term is not None:
             self._term.announce("saving")
         what = (
-            f"the script gets {signal.Signals(number).name} and must end"
+            f"the script gets {signal.Signals(number).name} and must end within {self._notice_s:g} s"
             if self._supervisor.script.is_plain
             else "the job saves its state and ends"
         )
-        inform(f"{what}, within {self._notice_s:g} s; interrupt again to end it now")
-        self._loop.after(self._notice_s + MARGIN_S, self._stop)
+        inform(f"{what}; interrupt again to end it now")
+        after_last_save(self._loop, self._notice_s + MARGIN_S, self._supervisor.is_saving, self._stop)
 
     def _stop(self) -> None:
         self._supervisor.end_job()
@@ -730,7 +730,7 @@ class LaunchedJob:
         if self.loses_steps and (cause := self._status_of("unsaved")):
             line += f"; the last attempt to save has failed: {cause}"
         elif self.loses_steps and not head.finished:
-            line += f"; a checkpoint must fit into FTHSDP_NOTICE_SECONDS ({self._notice_s:g})"
+            line += "; the last save was interrupted, or did not advance"
         elif unsaved and self._succeeded() and not head.finished:
             line += "; the script has left its loop without a save: end the job with job.stop()"
         return [line]

@@ -36,7 +36,7 @@ IDLE: Final = SaveStatus()
 class SaveLimits(NamedTuple):
     """What a driver knows about its storage and its time.
 
-    notice_s:     how long its processes may take to exit
+    notice_s:     how long a scheduler is expected to wait after SIGTERM
     transfer_s:   how long ordinary storage takes for the bytes of a rank's state
     has_storage:  if not, a failed save is not repeated
     can_search:   whether it carries out ``FindCheckpoints``

@@ -141,7 +141,8 @@ class Saving:
 
     @property
     def is_last_save(self) -> bool:
-        return self.turns.need is not None and self.turns.need.reason is not Reason.ROUTINE
+        need = self.turns.need  # once, since a driver's watchdog asks too
+        return need is not None and need.reason is not Reason.ROUTINE
 
     def has_turn(self, head: Head, session: Session) -> bool:
         """Whether this replica should begin a save."""
@@ -205,8 +206,8 @@ class Saving:
             )
         if 0 < notice_s < self.seconds:
             found.append(
-                "so SIGTERM would lose the steps since the last checkpoint: raise FTHSDP_NOTICE_SECONDS from "
-                f"{notice_s:g} to {enough_s}, and the scheduler's grace period above that"
+                "so a scheduler may kill the save after SIGTERM: raise its grace period, and "
+                f"FTHSDP_NOTICE_SECONDS from {notice_s:g} to {enough_s}"
             )
         return found
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from ftruntime.observe import Board
 from ftruntime.observe.report import STOPPED
 from ftruntime.protocol.ids import Address
+from ftruntime.protocol.record import Reason
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, Timer, decoder
 from ftruntime.wire.frames import MAX_BODY
 
@@ -117,6 +118,16 @@ class EmbeddedStore:
     def in_use(self) -> bool:
         """Whether a rank is connected."""
         return any(guest.kind == "rank" for guest in self._guests)
+
+    @property
+    def awaits_save(self) -> bool:
+        """Whether a member with a lease is leaving, or shows that it makes a last save."""
+        register = self._durable.register
+        records = [record for member, record in register.records.items() if member in register.leases]
+        needs = [record.saving.need for record in records if record.saving.need]
+        return any(one.leaving or one.done for one in records) or any(
+            need.reason is not Reason.ROUTINE for need in needs
+        )
 
     def _welcome(self, connection: Connection, who: PeerIdentity) -> None:
         guest = _Guest(connection, who.kind)

@@ -59,9 +59,9 @@ def serve(arguments: argparse.Namespace) -> None:
     )
 
     def stop_after_ranks(deadline: float) -> None:
-        """Stop once the ranks have left, or at ``deadline``. A scheduler signals all processes at once, and
-        ranks need the store to record their checkpoint."""
-        if embedded.in_use and loop.now() < deadline:
+        """Stop once the ranks have left, or at ``deadline`` if they train on. A scheduler signals all
+        processes at once, and ranks need the store to record their checkpoint."""
+        if embedded.in_use and (loop.now() < deadline or embedded.awaits_save):
             loop.after(POLL_S, lambda: stop_after_ranks(deadline))
         else:
             loop.stop()

@@ -1,6 +1,9 @@
 """Which checkpoints go ahead of a save that finds no room."""
 
 import errno
+import os
+from contextlib import suppress
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -8,10 +11,11 @@ import pytest
 from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._kept import protect
 from ftruntime.checkpoints._room import JobDisk
-from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, durable, step_in
+from ftruntime.checkpoints.catalogue import METADATA, PREPARED, RECORDED, WITHDRAWN, durable, step_in
 from ftruntime.checkpoints.runs import Run, write_run
 from ftruntime.protocol.config import JobConfig
-from ftruntime.train.checkpoints.dcp_storage import TorchShelf
+from ftruntime.protocol.head import Checkpoint, Written
+from ftruntime.train.checkpoints.dcp_storage import TorchShelf, least_bytes
 from tests.train.test_shelf import flat, trained
 
 
@@ -65,3 +69,23 @@ def test_a_failed_save_makes_room_only_if_it_has_lacked_that(tmp_path, monkeypat
     with pytest.raises(OSError, match="refused"):
         TorchShelf(folder, trainee, 0, 1, "0-0").write("step-4-0123abcd", flat(trainee))
     assert steps_in(folder) == left
+
+
+@pytest.mark.parametrize("lacking", [PREPARED, METADATA])
+def test_a_save_that_lacks_room_only_for_its_last_files_replaces_a_checkpoint(tmp_path, monkeypatch, lacking):
+    folder, trainee, rename = run_with(tmp_path, "usual usual"), trained(), os.replace
+    saved = Checkpoint(step=3, lineage="0123abcd", name="step-3-0123abcd", ledger=(3,))
+
+    def replace_if_room(source, target):
+        if target.name == lacking and 1 in steps_in(folder):
+            raise OSError(errno.ENOSPC, "the disk is full")
+        rename(source, target)
+
+    monkeypatch.setattr("os.replace", replace_if_room)
+    monkeypatch.setattr("shutil.disk_usage", lambda path: Mock(free=least_bytes(trainee)))
+    shelf = TorchShelf(folder, trainee, 0, 1, "0-0")
+    shelf.expect(Written(saved))
+    for _ in range(2):
+        with suppress(OSError):
+            shelf.write(saved.name, flat(trainee))
+    assert steps_in(folder) == [2, 3] and (folder / saved.name / RECORDED).exists() and shelf.advances

@@ -190,7 +190,7 @@ def test_a_candidate_displaces_no_checkpoint_and_goes_with_the_next():
         ({}, 6.0, []),
         ({"checkpoint_every": 5}, 6.0, ["save_every from 5 to 9"]),
         ({"save_minutes": 0.05}, 6.0, ["save_minutes from 0.05 to 1"]),
-        ({}, 60.0, ["FTHSDP_NOTICE_SECONDS from 25 to 90"]),
+        ({}, 60.0, ["its grace period, and FTHSDP_NOTICE_SECONDS from 25 to 90"]),
     ],
 )
 def test_a_slow_save_names_the_setting_to_change(settings, seconds, advice):
@@ -198,7 +198,7 @@ def test_a_slow_save_names_the_setting_to_change(settings, seconds, advice):
     leaders.wait(6)
     leaders.end_save(0, seconds=seconds)
     said = [note.detail for note in effects(leaders.chairs[0], Note) if note.what == "slow-save"]
-    assert [line.partition("raise ")[2].partition(",")[0] for line in said] == advice
+    assert [line.partition("raise ")[2] for line in said] == advice
 
 
 def test_a_rollback_first_lists_the_checkpoint_of_a_dead_writer():

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from conformance.simulator.reduce import story
 from conformance.simulator.validation import loads
 
-from .jobs import check, fault, job
+from .jobs import check, fault, job, times_of
 
 FILES = sorted(Path(__file__).with_name("histories").glob("*.json"))
 
@@ -35,9 +35,25 @@ def test_a_resized_job_is_not_told_that_its_initial_weights_differ(simulator):
     assert "initial weights" not in log
 
 
-def test_a_replica_that_cannot_save_in_time_after_sigterm_says_so(simulator):
-    log = "\n".join(check(simulator, job(fault("notice", seconds=30.0), save_s=60.0)).log)
-    assert "(FTHSDP_NOTICE_SECONDS); as far as it knows, steps 1 to 2 are not saved" in log
+def test_a_replica_whose_save_hangs_after_sigterm_ends_and_says_so(simulator):
+    stuck = fault("disk_slow", seconds=1000.0, duration=1000.0)
+    notice = fault("notice", follows=True, at=0.0, seconds=900.0)
+    log = story(check(simulator, job(stuck, notice, requeues=False)))
+    assert "(FTHSDP_HANG_SECONDS); as far as it knows, steps 1 to 2 are not saved" in log
+
+
+@pytest.mark.parametrize("way", ["launcher", "nodes"])
+@pytest.mark.parametrize("times", [{"save_s": 90.0}, {"step_s": 40.0}], ids=["save", "step"])
+def test_sigterm_cuts_off_no_slow_last_save(simulator, way, times):
+    history = job(fault("notice", seconds=300.0), way=way, ranks=2, until=4, **times)
+    assert times_of(check(simulator, history), "the job has stopped, and step [23] is saved")
+
+
+@pytest.mark.slow
+def test_sigterm_cuts_off_no_slow_save_of_a_trainer_alone(simulator):
+    shape = {"script": "trainer", "way": "alone", "ranks": 2, "settings": {"checkpoint_every": 100}}
+    history = job(fault("notice", seconds=300.0), save_s=90.0, until=4, **shape)
+    assert times_of(check(simulator, history), "got SIGTERM, and step [23] is saved")
 
 
 @pytest.mark.slow

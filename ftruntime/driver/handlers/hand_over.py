@@ -3,12 +3,14 @@
 The leader decides when that is, and has the state saved if no other replica holds it. Afterwards the rank
 ends as it would have without the wait, so the launcher sees the same exit of the same rank.
 
-No scheduler is waiting, since SIGTERM has a limit of its own. So the wait outlasts an outage of the storage
-or the network up to the full limit, and it ends as soon as the save needs what cannot come.
+The wait outlasts an outage of the storage or the network up to the full limit, which begins anew whenever the
+save advances. It ends as soon as the save needs what cannot come. A save after SIGTERM has the same limit,
+because only the scheduler knows how long it waits.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from functools import partial
@@ -19,6 +21,7 @@ from ftruntime.limits import last_save_seconds, notice_seconds
 from ftruntime.observe import say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
+from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.leaving import DISMISSED, LAST_HOLDER, STOPPED
 from ftruntime.protocol.shard import Phase
 
@@ -29,10 +32,12 @@ FLUSH_S: Final = 5.0
 POLL_S: Final = 1.0
 SILENCE_SHARE: Final = 0.8  # of the full limit
 SLOWEST_COPY_BPS: Final = 500e6  # from a device that works
+LAST_STEPS: Final = 2  # that a replica may yet apply once its leader has got SIGTERM
 
 
 class HandOver:
-    """One rank's wait for its dismissal, which takes at most ``limit_s``. It runs on the control thread.
+    """One rank's wait for its dismissal, which may stand still for ``limit_s``. It runs on the control
+    thread.
 
     over:  completes when the rank may exit; any thread may wait for it
     """
@@ -48,7 +53,9 @@ class HandOver:
         self._writer = writer
         self._watchdog = watchdog
         self._has_silent_rank = has_silent_rank
-        self._has_stopped = self._is_overdue = self._has_failed = False
+        self._has_stopped = self._is_overdue = self._has_failed = self._has_notice = False
+        self._last_step = math.inf
+        self._needed_s = math.inf  # when a last save was first seen to be needed
         state_bytes = parts.device.snapshots.state_bytes
         self._usual_s = notice_seconds() + 2 * state_bytes / USUAL_BPS  # leaves time for a second writer
         self._copy_s = notice_seconds() + state_bytes / SLOWEST_COPY_BPS
@@ -60,8 +67,38 @@ class HandOver:
     @property
     def limit_s(self) -> float:
         # A rank that has not asked for a save waits long only if another rank's request has led to one.
-        is_under_way = self._has_stopped or self._writer.is_writing or self._has_failed
+        is_under_way = self._has_stopped or self._has_notice or self._writer.is_writing or self._has_failed
         return self._usual_s + (self._extra_s if is_under_way else 0.0)
+
+    def notice(self) -> None:
+        """Take in SIGTERM."""
+
+        def count_steps() -> None:  # if the replica trains on, its leader has got none, and will not save
+            self._last_step = self._parts.device.state.step + LAST_STEPS
+
+        self._has_notice = True
+        self._parts.loop.after(notice_seconds(), count_steps)
+
+    def is_saving(self) -> bool:
+        """Whether a last save may need this rank, and does not hang. Any thread may ask."""
+        leader, now = self._parts.rank.leader, self._parts.loop.now()
+        is_last = self._has_notice or self._has_stopped or (leader is not None and leader.saving.is_last_save)
+        needed_s = self._needed_s = min(self._needed_s, now) if is_last else math.inf
+        if not is_last or self.over.done() or self._parts.device.state.step > self._last_step:
+            return False
+        may_save = self._writer.is_writing or (self._may_lack_steps() and not self._has_silent_rank())
+        return may_save and not self._is_still(now - needed_s)
+
+    def _may_lack_steps(self) -> bool:
+        """Whether a committed step may be unsaved. Only a leader knows, and the others end with it."""
+        if (leader := self._parts.rank.leader) is None:
+            return True
+        head = leader.session.client.head
+        return head is not None and saved_step(head) < head.end.step
+
+    def _is_still(self, waited_s: float, extra_s: float = 0.0) -> bool:
+        """Whether the limit has passed, both since the wait began and since the save last advanced."""
+        return min(waited_s, self._writer.still_s(not self._has_silent_rank())) >= self.limit_s + extra_s
 
     def begin(self, damage: str = "", is_overdue: bool = False, is_break: bool = False) -> None:
         """Tell the leader that this rank trains no more. ``damage`` says why its state must not be saved,
@@ -96,7 +133,7 @@ class HandOver:
     def wait(self, extra_s: float) -> None:
         """Block until the rank may exit, or for ``extra_s`` beyond the limit, which may grow meanwhile."""
         waited_s = 0.0
-        while not self.over.done() and waited_s < self.limit_s + extra_s:
+        while not self.over.done() and not self._is_still(waited_s, extra_s):
             wait([self.over], POLL_S)
             waited_s += POLL_S
 
@@ -113,7 +150,7 @@ class HandOver:
             and self._watchdog.busy_s >= self._watchdog.limit_s
         ):
             self._say("its state cannot be saved: its update is not finished")
-        elif waited_s >= self.limit_s:
+        elif self._is_still(waited_s):
             self._say(f"its state is not saved after {waited_s:.0f} s (FTHSDP_HANG_SECONDS)")
         else:
             self._parts.loop.after(POLL_S, partial(self._give_up_after, waited_s + POLL_S))

@@ -33,6 +33,7 @@ class RollCall:
         self._loop = Loop()
         self._began_s = self._loop.now()
         self._gathered_s = self._began_s + NOBODY_S
+        self._saving_s = -math.inf  # the last sign of a last save
         self._ranks_seen_s: dict[Connection, float] = {}
         self._with_ranks: set[str] = set()  # the names of those nodes
 
@@ -44,12 +45,17 @@ class RollCall:
 
     def await_last_saves(self, term: Term, notice_s: float) -> None:
         """Wait until the ranks of earlier terms have saved and exited. Their nodes tell them to do so when
-        they meet this launcher, unless their own launcher has."""
+        they meet this launcher, unless their own launcher has. The wait ends ``notice_s`` after the last
+        sign of a save."""
+        writes: set[float] = set()
 
         def is_over() -> bool:
-            state = term.earlier_state()
+            state, now = term.earlier_state(), self._loop.now()
+            if state == "saving" and (written_s := term.earlier_written_s()) and written_s not in writes:
+                writes.add(written_s)
+                self._saving_s = now
             is_saving = state == "saving" or self._has_ranks()
-            return state == "ended" or self._loop.now() > self._gathered_s + notice_s * is_saving
+            return state == "ended" or now > max(self._gathered_s, self._saving_s) + notice_s * is_saving
 
         if not is_over():
             inform(
@@ -85,6 +91,8 @@ class RollCall:
     def _connected(self, connection: Connection, who: PeerIdentity) -> None:
         def reported(report: NodeReport, payload: object) -> None:
             self._ranks_seen_s[connection] = self._loop.now() if report.pids else -math.inf
+            if report.pids and report.vitals.is_saving:
+                self._saving_s = self._loop.now()
             if report.pids and report.name not in self._with_ranks:  # thousands take a while to arrive
                 self._with_ranks.add(report.name)
                 self._gathered_s = max(self._gathered_s, self._loop.now() + STRAGGLE_S)

@@ -35,6 +35,7 @@ from ftruntime.launch.ranks.local_ranks import (
 from ftruntime.launch.ranks.locality import _visible_gpus, gpu_cores, own_place
 from ftruntime.launch.ranks.meeting import MeetingPoint
 from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all, raise_file_limit, rank_of
+from ftruntime.launch.ranks.signals import after_last_save
 from ftruntime.launch.ranks.torchrun import RankLogs, Torchrun
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
 from ftruntime.launch.rules.join_deadline import LOOKS
@@ -153,7 +154,7 @@ class Node:
         self._leaving = True
         self._report()
         self._ask_to_leave(number)
-        self._loop.after(self._notice_s, self._loop.stop)
+        after_last_save(self._loop, self._notice_s, lambda: self._vitals.is_saving, self._loop.stop)
 
     def _ask_to_leave(self, number: int) -> None:
         if not self._is_plain():

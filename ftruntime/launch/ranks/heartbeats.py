@@ -81,7 +81,7 @@ class _Rank:
             return vitals
         is_suspended = _status(self.pid)[:1] == [b"T"]
         silence = Condition.SUSPENDED if is_suspended else Condition.SILENT
-        return vitals._replace(condition=max(vitals.condition, silence))
+        return vitals._replace(condition=max(vitals.condition, silence), is_saving=False)
 
 
 class Heartbeats:

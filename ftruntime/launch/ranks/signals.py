@@ -11,6 +11,21 @@ from ftruntime.wire import Loop
 from .parent_death import WARNINGS
 
 INTERRUPTS: Final = (signal.SIGINT, signal.SIGTERM)
+POLL_S: Final = 1.0
+
+
+def after_last_save(
+    loop: Loop, seconds: float, is_saving: Callable[[], bool], act: Callable[[], object]
+) -> None:
+    """Call ``act`` once no rank has been saving for ``seconds``. They end a save that hangs themselves."""
+
+    def wait(left_s: float) -> None:
+        if left_s <= 0:
+            act()
+        else:
+            loop.after(min(POLL_S, left_s), lambda: wait(seconds if is_saving() else left_s - POLL_S))
+
+    wait(seconds)
 
 
 class Insistence:

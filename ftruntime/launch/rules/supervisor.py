@@ -149,6 +149,7 @@ class Life:
     idle_looks: int = 0  # in a row, since the script has left its loop
     waiting_looks: int = 0  # in a row in its loop without a commit, since another replica has exited
     advances: int = 0  # of its last ``Vitals``
+    is_saving: bool = False  # likewise
     blocked_exit: BlockedExit = field(default_factory=BlockedExit)
     end: LifeEnd | None = None
     cause: Cause | None = None  # of its end
@@ -344,6 +345,7 @@ class Supervisor:
         """Return why a running replica is stuck, if it is. Call this every ``stalls.POLL_S``. Without the
         store, an outage may explain any wait."""
         life = self[number].life
+        life.is_saving = vitals.is_saving
         if self.is_ending:
             return None
         life.is_debugged = vitals.condition is Condition.DEBUGGED
@@ -453,7 +455,8 @@ class Supervisor:
         waits = has_store and self[number].is_leased and not (life.is_paused or life.has_left_loop)
         life.waiting_looks = life.waiting_looks + 1 if waits and self._one_is_done else 0
         has_finished = self._is_finished and life.has_lost_lease
-        life.idle_looks = life.idle_looks + 1 if (has_finished or life.has_left_loop) and not works else 0
+        is_quiet = not (works or life.is_saving)
+        life.idle_looks = life.idle_looks + 1 if (has_finished or life.has_left_loop) and is_quiet else 0
         # A replica that has left its loop early may first have to save.
         is_idle = (life.idle_looks - LOOKS) * self.look_s > (0 if has_finished else self._limits.notice_s)
         if not is_idle:
@@ -475,6 +478,12 @@ class Supervisor:
 
     def end_job(self) -> None:
         self.is_ending = True
+
+    def is_saving(self) -> bool:
+        """Whether any replica takes part in a last save that does not hang."""
+        return any(
+            one.state is ProcessState.RUNNING and one.life.is_saving for one in self._replicas.values()
+        )
 
     def debugger_quit(self, number: Replica) -> None:
         """Record that the user has ended the replica from a debugger, and so wants the job to end."""

@@ -137,7 +137,8 @@ class TensorWriter(StorageWriter):
     """Writes the files of the rank at ``position`` into ``folder``, on a disk or in an object store. ``sums``
     collects each file's checksum. The coordinator rank also writes the metadata file ``index``.
 
-    ``tied`` maps further keys of a tensor to its first. The index lists the same bytes under all of them."""
+    ``tied`` maps further keys of a tensor to its first. The index lists the same bytes under all of them.
+    ``on_advance`` is called, on any thread, whenever an item or a file has been written."""
 
     def __init__(
         self, folder: Path, position: int, index: str = METADATA, tied: Mapping[str, str] | None = None
@@ -147,6 +148,7 @@ class TensorWriter(StorageWriter):
         self._position = position
         self._index = index
         self.sums: dict[str, str] = {}
+        self.on_advance: Callable[[], object] = bool
 
     def prepare_local_plan(self, plan: SavePlan) -> SavePlan:
         items = [item for item in plan.items if item.index.fqn not in self._tied]
@@ -161,7 +163,9 @@ class TensorWriter(StorageWriter):
 
         def run(task: FileTask) -> list[WriteResult]:
             with _without_crc():
-                return task()
+                results = task()
+            self.on_advance()
+            return results
 
         tasks = self._files(plan.items, planner)
         is_large = sum(map(_size_bytes, plan.items)) >= STREAM_BYTES
@@ -203,6 +207,7 @@ class TensorWriter(StorageWriter):
             entry.blocks = tuple(Blocks(stream.sums(), stream.elements, dtype, item is items[-1]))
             results.append(WriteResult(item.index, stream.length, entry))
             offset += stream.length
+            self.on_advance()
         self.sums[name] = FAST + whole_file.hexdigest()
         return results
 
@@ -224,6 +229,7 @@ class TensorWriter(StorageWriter):
         """Write one more file of this rank. Raises OSError."""
         durable(self._folder / name, content)
         self.sums[name] = checksum_of(content)
+        self.on_advance()
 
     # The rest of torch's interface has nothing to do.
 
