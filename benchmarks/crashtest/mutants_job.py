@@ -1,5 +1,7 @@
 """The job on which ``mutants.py`` judges the runtime. It is correct, and has the Trainer's defaults."""
 
+import sys
+
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset
@@ -35,7 +37,14 @@ optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)
 totals = {"samples": 0}
 job = Trainer(
-    model, optimizer, loader, scheduler=scheduler, state={"totals": totals}, after_update=count, save_every=4
+    model,
+    optimizer,
+    loader,
+    batch="elastic" if "elastic" in sys.argv else None,
+    scheduler=scheduler,
+    state={"totals": totals},
+    after_update=count,
+    save_every=4,
 )
 for step in job.steps(until=16):
     for x in step:

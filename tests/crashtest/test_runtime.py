@@ -33,9 +33,9 @@ CASES = {
 
 
 @contextlib.contextmanager
-def prepared(crashtest, folder, replicas="2"):
+def prepared(crashtest, folder, *words):
     shutil.copy(SCRIPT, folder)
-    job = CrashTestJob(("fthsdp", "launch", "--replicas", replicas, "--", SCRIPT.name), folder=folder)
+    job = CrashTestJob(("fthsdp", "launch", "--replicas", "2", "--", SCRIPT.name, *words), folder=folder)
     with contextlib.closing(CrashTest(job, crashtest.servers)) as test:
         assert test.prepare(runs=1), str(test.report)
         yield test
@@ -50,20 +50,21 @@ def check(test, faults):
 
 
 @pytest.fixture(scope="module")
-def defaults(crashtest, tmp_path_factory):
-    with prepared(crashtest, tmp_path_factory.mktemp("job")) as test:
+def elastic_batch(crashtest, tmp_path_factory):
+    """Only this kind of batch shows a wrong divisor, and leaves streams behind."""
+    with prepared(crashtest, tmp_path_factory.mktemp("job"), "elastic") as test:
         yield test
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_job_trains_the_same_through(defaults, case):
-    check(defaults, CASES[case])
+def test_a_job_trains_the_same_through(elastic_batch, case):
+    check(elastic_batch, CASES[case])
 
 
 @pytest.mark.real_time
 @pytest.mark.parametrize("order", ["stop", "skip"])
-def test_a_stop_that_a_preemption_overtakes_does_not_end_the_test(defaults, order):
-    run = check(defaults, [at(7, "order", replica=0, order=order), at(7, "notice")])
+def test_a_stop_that_a_preemption_overtakes_does_not_end_the_test(elastic_batch, order):
+    run = check(elastic_batch, [at(7, "order", replica=0, order=order), at(7, "notice")])
     with unless_starved():  # ``fthsdp tell`` must reach the job while its step waits
         assert [each.stop_due for each in run.submissions] == [True, False, False]
 
@@ -71,7 +72,7 @@ def test_a_stop_that_a_preemption_overtakes_does_not_end_the_test(defaults, orde
 @pytest.fixture(scope="module")
 def constant_batch(crashtest, tmp_path_factory):
     """Every step of this job can be compared with the baseline run, whichever replica returns first."""
-    with prepared(crashtest, tmp_path_factory.mktemp("job"), replicas="1:2") as test:
+    with prepared(crashtest, tmp_path_factory.mktemp("job")) as test:
         yield test
 
 

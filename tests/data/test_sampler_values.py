@@ -114,6 +114,16 @@ def test_what_a_sampler_does_to_itself_in_one_replica_is_not_followed(tmp_path):
     assert Counter(job.run(9).values()) == dict.fromkeys(range(24), 3)
 
 
+def test_first_values_that_a_sampler_never_uses_may_differ_between_replicas(tmp_path):
+    class Redrawing(SubsetRandomSampler):
+        def __iter__(self):
+            self.indices = random.sample(range(24), 24)
+            return iter(self.indices)
+
+    job = Loop(lambda: Redrawing(random.sample(range(24), 24)), lambda *given: None, folder=tmp_path)
+    assert Counter(job.run(9).values()) == dict.fromkeys(range(24), 3)
+
+
 def test_a_stored_job_keeps_its_first_indices():
     order = FedJob(lambda: DataLoader(range(96), 4, sampler=SAMPLERS["indices"]())).feeds[0][0].state.values
     state = {name: order[name] for name in ("block", "order", "total")}

@@ -152,6 +152,14 @@ def evaluation(seconds, replica):
     return fault("evaluation", replica=replica, duration=seconds)
 
 
+@pytest.mark.parametrize("seconds", [2, 200])
+def test_a_constant_batch_of_shards_waits_for_a_pause_and_seeks_nothing(simulator, seconds):
+    shape = {"script": "trainer", "replicas": 2, "habits": ["shards"], "settings": {"batch": "constant"}}
+    outcome = check(simulator, job(evaluation(seconds, 1), until=6, **shape))
+    assert times_of(outcome, "waits while replica 1") or seconds < 10
+    assert not restarted(outcome) and not times_of(outcome, "seeks its position")
+
+
 @pytest.mark.parametrize("replicas", [[1], [0, 1]], ids=["beside a survivor", "at all replicas"])
 def test_a_long_evaluation_is_spared_and_a_hang_after_it_ends_like_any_other(simulator, replicas):
     pauses = [evaluation(100, replica) for replica in replicas]

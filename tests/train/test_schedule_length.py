@@ -118,6 +118,12 @@ def test_a_short_schedule_is_refused_and_one_of_the_jobs_length_is_not(name):
     assert train(loader, epochs=2, **SCHEDULES[name](job_size(loader, epochs=2).steps))[0] == 14
 
 
+@pytest.mark.parametrize("name", ["one cycle", "polynomial", "lambda", "table"])
+def test_a_schedule_for_one_of_five_epochs_is_refused(name):
+    with pytest.raises(ConfigError, match="the job has 130 steps"):
+        train(epochs=5, **SCHEDULES[name](26))
+
+
 @pytest.mark.parametrize(
     ("options", "until"),
     [

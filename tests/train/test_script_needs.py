@@ -339,8 +339,8 @@ def test_repeated_batches_are_trained_in_successive_steps_with_the_same_random_n
 
 
 def test_repeated_batches_with_an_elastic_batch_are_refused():
-    with pytest.raises(ConfigError, match='batch="constant"'):
-        indices_trained(Repeated(DataLoader(range(5), 2), 2), 1)
+    with pytest.raises(ConfigError, match='batch="elastic"'):
+        indices_trained(Repeated(DataLoader(range(5), 2), 2), 1, batch="elastic")
 
 
 def test_microbatches_stay_apart_if_the_loader_fills_one_tensor_again_and_again():

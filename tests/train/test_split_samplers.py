@@ -214,15 +214,14 @@ def train(kind, folder, kills=0, until=None):
 
     def after_update(update):
         with (folder / f"rows-{os.getpid()}").open("a") as file:
-            print(json.dumps(seen.pop("rows", [])), file=file)
+            file.writelines(f"{list(rows)}\n" for rows in seen.pop(update.step - 1, ()))
 
     job = Trainer(model, torch.optim.SGD(model.parameters()), loader, epochs=3, after_update=after_update)
     for step in job.steps(until):
-        rows = []
-        for x in step:
+        for x in step:  # after a failure, a second attempt has the dead replica's microbatches
             step.backward(model(x[:, None].float()).mean())
-            rows += x.tolist()[: step.batch_samples]
-        seen["rows"] = [] if step.warm_up else rows
+            if not step.warm_up:
+                seen.setdefault(step.number, set()).add(tuple(x.tolist()[: step.batch_samples]))
         faults.after_backward(step)
 
 

@@ -64,6 +64,7 @@ class SamplerValues:
         self._sampler, self._dataset, self._used = sampler, dataset, used
         self._keys = set(_values_of(sampler))
         self.present = self._copied(self._hashes(sampler))
+        self._first = self.present.hashes  # a sampler may begin with random values that it never uses
         self._of_epochs: dict[int, Values] = {}
 
     def is_due(self, epoch: int) -> bool:
@@ -77,7 +78,7 @@ class SamplerValues:
         if is_final and epoch not in self._of_epochs:
             self._of_epochs = dict([*self._of_epochs.items(), (epoch, self.present)][-_EPOCHS_KEPT:])
             if self.order is not None:
-                self.order.compare(epoch, 0, sorted(self.present.hashes.items()))
+                self.order.compare(epoch, 0, sorted(self.present.hashes.items() - self._first.items()))
         return self.present.hashes != before.hashes
 
     def _look(self, epoch: int) -> Values:

@@ -18,6 +18,7 @@ from ftruntime.train.membership.failure_report import job_refusal
 from ftruntime.train.state.optimizers import plain_rates
 
 _UNBOUNDED: Final = 1000  # an ``until`` of so many times a schedule's length stands for no end
+_IDLE_BOUND: Final = 16  # the same for one that ends with the rate 0, after which a script may mean to stop
 
 
 def last_step(config: JobConfig, until: int) -> int:
@@ -56,7 +57,7 @@ def _faults(scheduler: Any, steps: int) -> Iterator[str]:
         case (
             lr_scheduler.PolynomialLR(total_iters=length)
             | lr_scheduler.LinearLR(total_iters=length, end_factor=0)
-        ) if length + 1 < steps < 2 * length:
+        ) if length + 1 < steps < _IDLE_BOUND * length:
             yield f"{name} gives the rate 0 in the last {steps - length}"
         case lr_scheduler.LambdaLR() if all(_has_run_out(one, steps) for one in scheduler.lr_lambdas):
             yield f"{name} gives no positive rate at its end"
@@ -68,7 +69,7 @@ def _faults(scheduler: Any, steps: int) -> Iterator[str]:
 
 
 def _has_run_out(rate: Callable[[int], Any], steps: int) -> bool:
-    """Return whether ``rate`` trains in the middle of so many ``steps``, and not in the last two."""
+    """Return whether ``rate`` trains early in so many ``steps``, and not in the last two."""
 
     def trains(step: int) -> bool:
         try:
@@ -78,5 +79,6 @@ def _has_run_out(rate: Callable[[int], Any], steps: int) -> bool:
         return bool(max(rates if isinstance(rates, list) else [rates]) > 0)
 
     with suppress(Exception):  # the step that needs the rate reports it
-        return steps > 2 and trains(steps // 2) and not (trains(steps - 2) or trains(steps - 1))
+        has_ended = steps > 2 and not (trains(steps - 2) or trains(steps - 1))
+        return has_ended and (trains(steps // 2) or trains(steps // _IDLE_BOUND + 1))
     return False
