@@ -236,7 +236,11 @@ class ObjectPath:
         return sorted(self.sizes().keys() & names)
 
     def rmdir(self) -> None:
-        """Do nothing, because an object store has no folders to remove."""
+        """Remove the empty folder that a bucket with a hierarchical namespace keeps, which S3 never does.
+        Errors are ignored: other buckets have no such folder, and the next rotation tries again."""
+        with contextlib.suppress(OSError):
+            if not (self.url.startswith("s3://") or self.sizes()):
+                self._call(lambda client: client.rm(self.url))  # adlfs's rmdir deletes only containers
 
 
 def as_object(path: object) -> ObjectPath | None:

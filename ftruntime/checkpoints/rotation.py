@@ -182,6 +182,8 @@ def _delete_if_own(path: Path, reason: str = "") -> None:
             delete(path)
             if is_logged:
                 inform(f"deleted checkpoint {path}: {reason}")
+        elif is_url(path) and not names:  # a bucket has kept the folder of a deleted checkpoint
+            remove_if_empty(path)
 
 
 def probe(place: Path) -> None:

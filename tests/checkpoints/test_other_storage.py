@@ -1,4 +1,4 @@
-"""Storage that differs from a local disk and from S3: no hard links, or an account in the URL."""
+"""Storage unlike a local disk and S3: no hard links, real folders, or an account in the URL."""
 
 import errno
 import os
@@ -6,9 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fsspec import AbstractFileSystem
+from fsspec.implementations.local import LocalFileSystem
 from fsspec.registry import _registry
 
-from ftruntime.checkpoints import catalogue, object_path
+from ftruntime.checkpoints import catalogue, object_path, rotation
+from ftruntime.protocol.head import Checkpoint
 
 
 @pytest.fixture
@@ -53,3 +55,32 @@ def test_each_account_in_a_url_gets_its_own_client(monkeypatch):
     monkeypatch.setattr(object_path, "_clients", {})
     for account in ("east", "west"):
         assert object_path.ObjectPath(f"abfs://runs@{account}.example/a/b").read_text() == account
+
+
+class RealFolders(LocalFileSystem):
+    """A bucket with a hierarchical namespace. As with adlfs, ``rm`` also deletes an empty folder."""
+
+    @classmethod
+    def _strip_protocol(cls, url):
+        return super()._strip_protocol(url.removeprefix("abfs://"))
+
+    def rm(self, urls):
+        for path in map(self._strip_protocol, [urls] if isinstance(urls, str) else urls):
+            (os.rmdir if os.path.isdir(path) else os.unlink)(path)
+
+
+def test_rotation_leaves_no_empty_folder_in_a_bucket_with_real_ones(tmp_path, monkeypatch):
+    monkeypatch.setitem(_registry, "abfs", RealFolders)
+    monkeypatch.setattr(object_path, "_clients", {})
+    monkeypatch.chdir(tmp_path)
+    run, names = tmp_path / "bucket/run", [f"step-{step}-0123abcd" for step in (1, 2, 3)]
+    (run / names[0]).mkdir(parents=True)  # as earlier releases have left it
+    for file in (
+        f"{names[1]}/notes.txt",
+        f"{names[1]}.by-0-0/{catalogue.data_of(0)}",
+        f"{names[2]}/recorded.json",
+    ):
+        catalogue.durable(run / file)
+    newest = Checkpoint(step=3, lineage="0123abcd", name=names[2], ledger=())
+    rotation.settle(object_path.ObjectPath("abfs://bucket/run"), [newest], 1)
+    assert sorted(os.listdir(run)) == names[1:]

@@ -19,8 +19,11 @@ from ftruntime.protocol.head import successor
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.registry import genesis
 from ftruntime.stores import StoreCallbacks, Where, connect, where
+from ftruntime.stores.etcd import line as etcd_line
+from ftruntime.stores.etcd.backend import EtcdBackend
+from ftruntime.stores.messages import RankEndpoint, RankEndpoints
 from ftruntime.stores.seal import Unsealed
-from ftruntime.wire import PeerIdentity
+from ftruntime.wire import Endpoint, PeerIdentity
 
 from .etcd import Etcd, needs_etcd
 from .served import TOKEN
@@ -230,3 +233,23 @@ def test_the_suite_allows_a_lease_that_outlasts_that_of_an_unregistered_successo
     machine.swap(0, behind=False, replica=0, new_life=False)
     machine.expire(0, replica=1, life=0)
     assert [str(member) for member in machine.model.leases] == ["1.1"]
+
+
+def test_a_watch_of_endpoints_is_reopened_after_the_revisions_of_other_keys(one, monkeypatch):
+    backend = EtcdBackend(one.server.endpoints, TOKEN.encode(), "job", watches=False)
+    seat, watch, begins = RankEndpoint(0, 0, 0, Endpoint("127.0.0.1", 1)), etcd_line.Line.watch, []
+
+    def watch_beside_a_writer(line, key, end, revision):
+        begins.append(revision)
+        if len(begins) == 3:
+            backend.sit(seat)  # just after a watch has ended
+        elif len(begins) < 3:
+            one.server.put("other")
+        else:
+            yield from watch(line, key, end, revision)
+
+    monkeypatch.setattr(etcd_line.Line, "watch", watch_beside_a_writer)
+    _, news = itertools.islice(backend.watch(), 2)
+    backend.close()
+    assert [revision - begins[0] for revision in begins] == [0, 1, 2, 2]
+    assert news == RankEndpoints((seat,))

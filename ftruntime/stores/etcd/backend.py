@@ -111,7 +111,19 @@ class EtcdBackend:
         while True:
             yield from self._news()
             # Check that the server does not hang. A local read is enough.
-            self._watching.range(self._book.keys.head.encode(), count_only=True, serializable=True)
+            if self._watches:
+                self._watching.range(self._book.keys.head.encode(), count_only=True, serializable=True)
+            else:
+                self._skip_unchanged()
+
+    def _skip_unchanged(self) -> None:
+        """Go on at the server's revision if no endpoint is new. They seldom change, and for a watch from an
+        old revision etcd decodes all later ones, of all keys, under the lock that writes need.
+
+        This misses deletions, which mean nothing for endpoints. A lease ends by one."""
+        later = {"min_mod_revision": self._revision + 1, "keys_only": True, "serializable": True}
+        if not (found := self._watching.range(*self._range, **later)).kvs:
+            self._delivered(found.header.revision, ())
 
     def _news(self) -> Iterator[Changed | RankEndpoints]:
         """Yield the changes after the last delivered revision, until this watch stream ends."""
