@@ -24,12 +24,9 @@ def plain_loop(program, dtype, size, replicas, notes):
     model = program.build_model(dtype, size)
     first = torch.nn.utils.parameters_to_vector(model.parameters()).detach()
     optimizer = torch.optim.AdamW(model.parameters())
-    samples = {(n["step"], n["replica"], n["rank"]): n["sample"] for n in notes if "sample" in n}
-    contributors = {note["update"]: note["replicas"] for note in notes if "update" in note}
-    trained = []
-    for step in range(len(contributors)):
-        own = [samples[step, replica, rank] for replica in range(contributors[step]) for rank in range(2)]
-        trained += own
+    for step in range(len({note["update"] for note in notes if "update" in note})):
+        own = range(2 * replicas * step, 2 * replicas * (step + 1))
+        assert {note["sample"] for note in notes if note.get("step") == step} == set(own)
         rows = torch.cat([program.batch_of(sample) for sample in own])
         loss = program.loss_of(model(rows.to(first.dtype)), rows)
         loss.backward()
@@ -37,10 +34,8 @@ def plain_loop(program, dtype, size, replicas, notes):
         for note in (note for note in notes if note.get("update") == step):
             assert note["loss"] == pytest.approx(loss.item(), TOLERANCES[dtype]), step
             assert note["norm"] == pytest.approx(norm, TOLERANCES[dtype] + NORM_ERROR), step
-        optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * math.sqrt(contributors[step] / replicas)
         optimizer.step()
         optimizer.zero_grad()
-    assert len(set(trained)) == len(trained)
     assert step < program.MOST_STEPS - 1, "the restarted replica has not trained again"
     return first, program.state_of(model, optimizer)
 

@@ -198,7 +198,7 @@ def habits():
 
     job = Trainer(
         model, Both(two_optimizers(model)), data=loader(), lr=habits_rates, state={"ema": ema},
-        after_update=updated, config={"lr_scaling": "none"}, audit=True,
+        after_update=updated, batch="elastic", config={"lr_scaling": "none"}, audit=True,
     )  # fmt: skip
     name = f"{job.me.replica}-{job.me.position}"
     torch.save(model.state_dict(), f"begin-{name}.pt")
