@@ -29,7 +29,8 @@ max_norm = 0.0 if "no-clipping" in BUGS else 0.1
 batch = "elastic" if "elastic" in BUGS else "constant"
 # A replica that returned a step late would count differently, and the bug would show in another step.
 config = {"min_replicas": 2} if "counter" in BUGS else {}
-job = Trainer(model, optimizer, data=loader, max_norm=max_norm, save_every=4, batch=batch, config=config)
+options = {"batch": batch, "config": config, "may_reset": ["counter"]}  # the crash test must find that one
+job = Trainer(model, optimizer, data=loader, max_norm=max_norm, save_every=4, **options)
 counter = 0
 for step in job.steps(until=STEPS):
     counter += not step.warm_up
