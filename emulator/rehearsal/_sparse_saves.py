@@ -8,11 +8,14 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import json
+import os
+import shutil
 import struct
+import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final
 
 import torch
@@ -50,7 +53,18 @@ def save_sparsely(compute_bytes: int) -> None:
 
     replace(torch.serialization, _open_zipfile_writer=open_sparse_archive)
     replace(torch.UntypedStorage, cpu=to_host)
+    replace(shutil, copyfile=partial(_copy_with_holes, shutil.copyfile))
     when_imported("safetensors.torch", _adapt_safetensors)
+
+
+def _copy_with_holes(copy_whole: Any, src: Any, dst: Any, **options: Any) -> Any:
+    """As in ``shutil.copyfile("last.pt", "best.pt")``, which would fill them. If cp fails, that raises."""
+    with contextlib.suppress(OSError, subprocess.CalledProcessError):
+        found = os.lstat(src)
+        if found.st_size - 512 * found.st_blocks > LARGE_BYTES:
+            subprocess.run(["cp", "--sparse=always", "-T", "--", src, dst], check=True, capture_output=True)
+            return dst
+    return copy_whole(src, dst, **options)
 
 
 def _is_placeholder(address: int, size: int) -> bool:

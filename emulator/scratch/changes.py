@@ -12,11 +12,13 @@ class Change(NamedTuple):
     follows:        it acts on the file to which a link leads, and not on the link
     keeps_content:  it may leave some of that file's bytes
     must_exist:     whether the call fails unless the path exists (True), or if it does (False)
+    may_only_read:  it opens the file for reading and writing, as SQLite tries even for a query
     """
 
     follows: bool
     keeps_content: bool
     must_exist: bool | None
+    may_only_read: bool = False
 
 
 CREATE: Final = Change(False, False, False)
@@ -44,4 +46,5 @@ class Operand(NamedTuple):
         if flags & os.O_CREAT and flags & os.O_EXCL:
             return CREATE
         must_exist = None if flags & os.O_CREAT else True
-        return Change(True, not flags & os.O_TRUNC, must_exist) if flags & WRITING else None
+        may_only_read = flags & (os.O_RDWR | os.O_TRUNC | os.O_APPEND) == os.O_RDWR
+        return Change(True, not flags & os.O_TRUNC, must_exist, may_only_read) if flags & WRITING else None

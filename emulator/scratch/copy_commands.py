@@ -26,6 +26,7 @@ READING: Final = re.compile(
     r"|(get|head|list|describe|download)[\w-]*"
 )
 WRITING: Final = re.compile(r"(mv|move|rm|remove|del|purge|put|upload|create)[\w-]*")
+COMPARING: Final = ("status", "diff", "diff-index", "describe")  # commands of git
 DELETES_SOURCE: Final = ("--remove-source-files",)
 ADDRESS_OPTIONS: Final = re.compile(r"--(\w+-)?(endpoint|host|exclude|include|filter)[\w-]*|-o")
 
@@ -33,15 +34,14 @@ ADDRESS_OPTIONS: Final = re.compile(r"--(\w+-)?(endpoint|host|exclude|include|fi
 def upload_in(name: str, arguments: Sequence[str]) -> str | None:
     """Return where the command ``name`` would write on a server ("" if that is not clear), or None."""
     if name == "git":
-        return "" if "push" in arguments else None
+        return "" if _git_command(arguments) == "push" else None
     before = ["", *arguments]
     words = [
         word for word, option in zip(arguments, before, strict=False) if not ADDRESS_OPTIONS.fullmatch(option)
     ]
     remote = [place for place, word in enumerate(words) if REMOTE.match(word)]
     target = words[remote[-1]] if remote else ""
-    verbs = (word for word in words if any(kind.fullmatch(word) for kind in (COPYING, READING, WRITING)))
-    verb = "cp" if name in ONLY_COPYING else next(verbs, "")
+    verb = "cp" if name in ONLY_COPYING else _verb(words)
     if READING.fullmatch(verb) or all(word.startswith("-") for word in words):
         return None
     if not remote:  # the others name their servers in other ways
@@ -49,6 +49,28 @@ def upload_in(name: str, arguments: Sequence[str]) -> str | None:
     if not COPYING.fullmatch(verb) or any(word in DELETES_SOURCE for word in words):
         return target
     return None if _downloads(words, remote) else target
+
+
+def _git_command(arguments: Sequence[str]) -> str:
+    pairs = zip(arguments, ["", *arguments], strict=False)
+    return next(
+        (word for word, before in pairs if not word.startswith("-") and before not in ("-c", "-C")), ""
+    )
+
+
+def _verb(words: Sequence[str]) -> str:
+    """Return the first word that names an action, unless it reads and may be the value of an option."""
+    places = [
+        at for at, word in enumerate(words) if any(k.fullmatch(word) for k in (COPYING, READING, WRITING))
+    ]
+    while (
+        len(places) > 1
+        and places[0]
+        and words[places[0] - 1][:1] == "-"
+        and READING.fullmatch(words[places[0]])
+    ):
+        del places[0]
+    return words[places[0]] if places else ""
 
 
 def _downloads(words: Sequence[str], remote: Sequence[int]) -> bool:
@@ -61,6 +83,10 @@ def _downloads(words: Sequence[str], remote: Sequence[int]) -> bool:
 def main(notes: str, program: str, *arguments: str) -> None:
     name = os.path.basename(program)
     if (target := upload_in(name, arguments)) is None:
+        if (
+            name == "git" and _git_command(arguments) in COMPARING
+        ):  # the mirror's links would count as changes
+            os.chdir(os.getcwd().removeprefix(os.path.dirname(notes)) or "/")
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and a shell's pipes need it
         os.execv(program, [program, *arguments])
     shown = re.sub(r"(?<=://)[^/]*@|\?.*", "", target)  # without its password or signature

@@ -14,6 +14,7 @@ import re
 import stat
 import sys
 from collections.abc import Iterator, Sequence
+from os.path import realpath  # before hooks.py replaces it
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -26,7 +27,9 @@ VARIABLE: Final = "FTHSDP_SCRATCH"  # holds the ``Scratch`` of a script's proces
 MIRROR: Final = ".scratch"  # in the run's folder. It is hidden from a real job's glob("runs/**/last.pt")
 LOCK: Final = ".lock"  # in the mirror, and as old as that
 NOTES: Final = ".notes"  # in the mirror: a line of JSON for each refused or dropped write
-REFUSED, DROPPED, UNGUARDED = "refused", "dropped", "unguarded"  # the kinds of notes
+REFUSED, TRIED, DROPPED, GAP = KINDS = "refused", "tried", "dropped", "gap"  # of notes (``setup.Notes``)
+# Their writers do without: git refreshes its index, fontconfig its cache, and the Hub's client its notes.
+DISPENSABLE: Final = re.compile(r"/\.git/.*\.lock$|^/var/cache/|/huggingface/\.[^/]*$")
 SHARED_MEMORY: Final = "/dev/shm"
 MAX_LINKS: Final = 40  # in a path, as in the kernel
 
@@ -67,7 +70,7 @@ class Scratch(NamedTuple):
         return set(map(Path, (*self.caches, *self.code)))
 
     def mirrored(self, path: str) -> Path:
-        return self.root / os.path.realpath(path).lstrip("/")
+        return self.root / realpath(path).lstrip("/")
 
     def relocated(self, command: Sequence[str]) -> list[str]:
         """Return ``command`` with its absolute paths into the user's folder changed to the mirror's."""
@@ -113,51 +116,60 @@ class Scratch(NamedTuple):
                 if not self._replace_link(path, change):
                     break
         # What the user may not write fails in the real job too.
-        if os.access(real if exists and change.follows else os.path.dirname(real), os.W_OK):
-            self.note(REFUSED, real)
+        may_write = os.access(real if exists and change.follows else os.path.dirname(real), os.W_OK)
+        if may_write and not DISPENSABLE.search(real):
+            self.note(TRIED if exists and change.may_only_read else REFUSED, real)
         return False
 
     def _is_free(self, real: str) -> bool:
         if _is_in(real, (self.run, self.temporary)):
             return True
-        if _is_in(real, (SHARED_MEMORY,)):  # a real job may keep its checkpoints there
-            return not CHECKPOINT.search(real)
-        if _is_in(real, self.caches):
+        if _is_in(real, (SHARED_MEMORY,)) and CHECKPOINT.search(real):  # a real job may resume from there
+            return False
+        if _is_in(real, (SHARED_MEMORY, *self.caches)):
             return not self._holds_checkpoint(real)
         return os.path.exists(real) and not (
             os.path.isfile(real) or os.path.isdir(real) or os.path.islink(real)
         )
 
     def _holds_checkpoint(self, real: str) -> bool:
-        """Return whether a path in a cache is or holds a checkpoint from before the run. Some trainers save
-        below HF_HOME."""
+        """Return whether a path is or holds a file from before the run that may be a checkpoint. A user may
+        have named a whole volume as a cache."""
         began_unix_s = os.stat(self.root / LOCK).st_mtime
         below = (os.path.join(folder, name) for folder, _, names in os.walk(real) for name in names)
         for file in below if os.path.isdir(real) and not os.path.islink(real) else [real]:
             with contextlib.suppress(OSError):
                 found, name = os.lstat(file), os.path.basename(file)
                 is_earlier = stat.S_ISREG(found.st_mode) and found.st_size and found.st_mtime < began_unix_s
-                if is_earlier and CHECKPOINT.search(name) and not LOG_FILE.search(name):
+                is_named = CHECKPOINT.search(name) and not LOG_FILE.search(name)
+                if is_earlier and (is_named or found.st_size > mirror.FILE_BYTES):
                     return True
         return False
 
     def _replace_link(self, path: Path, change: Change) -> bool:
         """Replace the first link by which ``path`` leaves the mirror. Return False if it has none."""
         for prefix in reversed([path, *path.parents] if change.follows else path.parents):
-            if not os.path.islink(prefix) or _is_in(os.path.realpath(prefix), (self.run,)):
+            if not os.path.islink(prefix) or _is_in(realpath(prefix), (self.run,)):
                 continue
-            link = prefix.parent.resolve() / prefix.name
-            if not link.is_relative_to(self.root) or link.resolve() in map(Path, self.caches):
+            link = Path(realpath(prefix.parent), prefix.name)
+            if not link.is_relative_to(self.root) or realpath(link) in self.caches:
                 continue
             inner = Path(os.path.normpath(link.parent / link.readlink()))
             if inner.is_relative_to(self.root):  # one of the user's links, which leads to one of ours
                 return self._replace_link(inner / path.relative_to(prefix), change)
             if link.is_dir():
-                mirror.replace_by_folder(link, Path(self.run), self.shared)
+                self._open_folder(link)
             else:
                 mirror.replace_by_file(link, change.keeps_content)
             return True
         return False
+
+    def _open_folder(self, link: Path) -> None:
+        """In the working folder it may be a dataset, all of which a search from its top must still find."""
+        room = mirror.OPENED_ENTRIES if link.is_relative_to(self.work) else 0
+        if (linked := mirror.replace_by_folder(link, Path(self.run), self.shared, room)) and room:
+            gap = f"The script has written into {link.name}, after which a search of it misses {linked[0]}"
+            self.note(GAP, gap)
 
 
 def current() -> Scratch | None:
@@ -171,9 +183,7 @@ def _decoded(text: str) -> Scratch:
 
 
 def _real(path: Path, change: Change) -> str:
-    return (
-        os.path.realpath(path) if change.follows else os.path.join(os.path.realpath(path.parent), path.name)
-    )
+    return realpath(path) if change.follows else os.path.join(realpath(path.parent), path.name)
 
 
 def _is_in(path: str, folders: Sequence[str]) -> bool:

@@ -8,6 +8,7 @@ import fcntl
 import json
 import os
 import select
+import signal
 import socket
 import struct
 import threading
@@ -61,6 +62,7 @@ class Guard:
         self._theirs.close()
 
     def _serve(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # one would fail its request
         waiting = select.poll()
         waiting.register(self._own, select.POLLIN)
         served: dict[int, Scratch] = {}
@@ -116,7 +118,7 @@ def _outcome(scratch: Scratch, thread: int, name: str, arguments: Sequence[int])
         # That version denies every move between two folders, and the guard is not confined.
         (os.link if name.startswith("link") else os.rename)(*paths)
     except OSError as error:
-        return error.errno
+        return error.errno or errno.EIO
     return 0
 
 

@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 import threading
+from os.path import realpath
 from pathlib import Path
 from typing import Any, Final
 
@@ -47,6 +48,7 @@ def adapt_libraries() -> None:
     drop_uploads()
     when_imported("datasets.arrow_dataset", _adapt_datasets)
     shutil.rmtree = _through_links(shutil.rmtree)
+    os.path.realpath = _within_mirror  # type: ignore[assignment]
 
 
 def enter() -> None:
@@ -56,13 +58,30 @@ def enter() -> None:
         _guard_itself()
 
 
+def _within_mirror(filename: Any, **options: Any) -> Any:
+    """Resolve a path as ``realpath`` does, but stay in the mirror. The script may write to the result."""
+    real = realpath(filename, **options)
+    if (scratch := current()) is None or isinstance(real, bytes):
+        return real
+    named, found = Path(os.path.abspath(filename)), Path(real)
+    if not named.is_relative_to(scratch.root) or any(
+        map(found.is_relative_to, (scratch.run, *scratch.shared))
+    ):
+        return real
+    return str(scratch.mirrored(real) if found.is_relative_to(scratch.project) else named)
+
+
 def _through_links(rmtree: Any) -> Any:
     """``rmtree`` refuses a link. Below one, it would delete by the descriptors of the user's folders."""
 
     @functools.wraps(rmtree)
     def remove(path: Any, *args: Any, **kwargs: Any) -> None:
         scratch, named = current(), Path(os.path.abspath(os.fsdecode(path)))
-        if scratch and named.is_relative_to(scratch.root) and not named.resolve().is_relative_to(scratch.run):
+        if (
+            scratch
+            and named.is_relative_to(scratch.root)
+            and not Path(realpath(named)).is_relative_to(scratch.run)
+        ):
             with contextlib.suppress(OSError):  # this makes the mirror recreate its parents
                 return os.rmdir(path)
             if named.is_symlink():
@@ -84,7 +103,7 @@ def _adapt_datasets() -> None:
             return path
         cuda = sys.modules.get("torch.cuda")
         has_model = cuda is not None and cuda.is_initialized() and cuda.memory_allocated()
-        is_cached = any(Path(path).resolve().is_relative_to(cache) for cache in scratch.caches)
+        is_cached = any(Path(realpath(path)).is_relative_to(cache) for cache in scratch.caches)
         return (
             path if is_cached and not has_model else os.path.join(scratch.temporary, os.path.basename(path))
         )

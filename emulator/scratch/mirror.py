@@ -11,6 +11,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Collection, Iterator
+from os.path import realpath  # before hooks.py replaces it
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ FILE_BYTES: Final = 1 << 20  # a larger file is a link until the script writes t
 COPIED_BYTES: Final = 64 << 20  # for all small files together
 FOLDER_ENTRIES: Final = 2000  # a folder with more, its subfolders' included, is a link until then
 ENTRIES: Final = 10_000  # for all folders together
+OPENED_ENTRIES: Final = 200_000  # for the subfolders of one that the script writes into
 SCRIPTS: Final = (".py", ".sh")  # always copies, since a script finds its folder by resolving its own path
 AT_FDCWD: Final = -100
 RENAME_EXCHANGE: Final = 2
@@ -48,13 +50,22 @@ class Filling:
         self._shared = shared
         self._parents = {parent for path in (hidden, *needed) for parent in path.parents}
         self._entries = ENTRIES
+        self._folder_entries = FOLDER_ENTRIES
+        self._linked: list[Path] = []
         self._bytes = COPIED_BYTES
         self._is_whole = False
 
-    def fill(self, is_whole: bool = False) -> None:
-        """With ``is_whole``, copy every file, except in ``.git`` and in virtual environments."""
+    def fill(self, is_whole: bool = False, entries: int | None = None) -> list[Path]:
+        """Return the subfolders that are links because of their size.
+
+        is_whole:  copy every file, except in ``.git`` and in virtual environments
+        entries:   the room for subfolders, together and for each, in place of the usual limits
+        """
         self._is_whole = is_whole
+        if entries is not None:
+            self._entries = self._folder_entries = entries
         self._fill(self._source, self._target, is_counted=is_whole)
+        return self._linked
 
     def whole_bytes(self, limit: int) -> int:
         """Return what a whole copy would take. The count ends as soon as it exceeds ``limit``."""
@@ -78,10 +89,14 @@ class Filling:
             copy = target / entry.name
             if sizes[entry] > self._entries:
                 link(copy, entry)
+                self._linked.append(entry)
             elif not copy.is_symlink():
                 self._entries -= int(sizes[entry])
                 copy.mkdir(exist_ok=True)
                 self._fill(entry, copy, is_counted or entry not in self._parents)
+        with contextlib.suppress(OSError):  # a script may resume from the newest folder
+            found = folder.stat()
+            os.utime(target, ns=(found.st_atime_ns, found.st_mtime_ns))
 
     def _add(self, entry: Path, copy: Path) -> None:
         try:
@@ -121,7 +136,7 @@ class Filling:
         return entry in self._parents or not is_linked
 
     def _size(self, folder: Path) -> float:
-        limit = min(FOLDER_ENTRIES, self._entries)
+        limit = min(self._folder_entries, self._entries)
         count = sum(1 for _ in itertools.islice(self._below(folder), limit + 1))
         return count if count <= limit else math.inf
 
@@ -159,10 +174,11 @@ def make_way(root: Path, folder: Path) -> None:
             link(copy.parent / entry.name, entry)
 
 
-def replace_by_folder(path: Path, hidden: Path, shared: Collection[Path]) -> None:
-    """Replace the link ``path`` by a mirror of the folder to which it leads."""
+def replace_by_folder(path: Path, hidden: Path, shared: Collection[Path], entries: int) -> list[Path]:
+    """Replace the link ``path`` by a mirror of the folder to which it leads. Return the subfolders for which
+    ``entries`` was too little room."""
     fresh = Path(tempfile.mkdtemp(dir=path.parent))
-    Filling(path.resolve(), fresh, hidden, shared).fill()
+    linked = Filling(Path(realpath(path)), fresh, hidden, shared).fill(entries=entries)
     shutil.copymode(path, fresh)
     # The exchange is atomic, so that a rank that reads never finds the folder missing. NFS has none.
     exchange = getattr(ctypes.CDLL(None), "renameat2", None)
@@ -171,6 +187,7 @@ def replace_by_folder(path: Path, hidden: Path, shared: Collection[Path]) -> Non
     else:
         path.unlink()
         fresh.rename(path)
+    return linked
 
 
 def replace_by_file(path: Path, keeps_content: bool) -> None:
@@ -178,7 +195,8 @@ def replace_by_file(path: Path, keeps_content: bool) -> None:
     if not path.is_file():
         path.unlink()
         return
-    if keeps_content and path.stat().st_size > shutil.disk_usage(path.parent).free // 2:
+    size, disk = path.stat().st_size * keeps_content, shutil.disk_usage(path.parent)
+    if size > COPIED_BYTES and disk.free - size < disk.total // 10:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # a real job may need that room
     descriptor, fresh = tempfile.mkstemp(dir=path.parent)
     os.close(descriptor)

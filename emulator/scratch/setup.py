@@ -23,17 +23,22 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import masked
 
 from . import copy_commands, kernel, mirror
-from .folder import DROPPED, LOCK, MIRROR, NOTES, REFUSED, UNGUARDED, VARIABLE, Scratch
+from .folder import GAP, KINDS, LOCK, MIRROR, NOTES, VARIABLE, Scratch
 
 HOOKS: Final = "emulator.scratch.hooks"
 PACKAGES: Final = ("ftruntime", "emulator", "faultinject", "conformance", "fthsdp")
-LIBRARY_CACHES: Final = ("huggingface", "torch")  # in the user's folder of caches
+# For each library: the variable and the default name of its folder, and the caches in that. Trainers save
+# their checkpoints beside those.
+LIBRARY_CACHES: Final = (
+    ("HF_HOME", "huggingface", ("hub", "datasets", "modules", "xet")),
+    ("TORCH_HOME", "torch", ("hub",)),
+)
 CACHE_VARIABLES: Final = (
-    *"HF_HOME HF_HUB_CACHE HF_DATASETS_CACHE HF_MODULES_CACHE HF_XET_CACHE HUGGINGFACE_HUB_CACHE".split(),
-    *"TORCH_HOME TORCH_EXTENSIONS_DIR TRITON_CACHE_DIR".split(),
+    *"HF_HUB_CACHE HF_DATASETS_CACHE HF_MODULES_CACHE HF_XET_CACHE HUGGINGFACE_HUB_CACHE".split(),
+    *"TORCH_EXTENSIONS_DIR TRITON_CACHE_DIR".split(),
 )
 # Other libraries' folders work through the mirror, so what they gain ends with the run.
-MIRRORED_VARIABLES: Final = re.compile(r"XDG_\w+_HOME|\w*CACHE\w*|MPLCONFIGDIR|WANDB_\w*DIR")
+MIRRORED_VARIABLES: Final = re.compile(r"(XDG_\w+|HF|TORCH)_HOME|\w*CACHE\w*|MPLCONFIGDIR|WANDB_\w*DIR")
 WHOLE_COPY_BYTES: Final = 1 << 30  # of a working folder, on a kernel that cannot protect it
 COMMANDS: Final = "commands"  # in the temporary folder, and first on the script's PATH
 # By whether the kernel has Landlock, and whether it holds system calls.
@@ -54,7 +59,9 @@ def plan(run: Path, project: Path, temporary: Path) -> Scratch:
         raise ConfigError(f"a job may write to /dev, so {project} cannot be protected: test a copy elsewhere")
     users = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
     compiled = cache_folders()
-    caches = [*(users / name for name in LIBRARY_CACHES), cache_folder(), compiled["inductor"]]
+    caches = [cache_folder(), compiled["inductor"]]
+    for variable, default, names in LIBRARY_CACHES:
+        caches += [Path(os.environ.get(variable) or users / default, name).expanduser() for name in names]
     caches += [compiled["headers"].parent, *map(Path, filter(None, map(os.environ.get, CACHE_VARIABLES)))]
     for cache in caches:  # Landlock can only allow what exists
         with contextlib.suppress(OSError):
@@ -88,12 +95,12 @@ def make(scratch: Scratch, command: Sequence[str]) -> None:
     with scratch.locked():
         mirror.make_way(scratch.root, project)
         filling.fill(is_whole=is_bare)
-        home = Path(os.path.realpath(os.path.expanduser("~")))
-        if home.is_dir() and not scratch.mirrored(str(home)).exists():
-            mirror.make_way(scratch.root, home.parent)
-            mirror.link(scratch.mirrored(str(home)), home)
+        for named in _folders_to_mirror(scratch, os.environ).values():
+            if os.path.isdir(named) and not scratch.mirrored(named).exists():  # /home may not be listed
+                mirror.make_way(scratch.root, Path(named).resolve().parent)
+                mirror.link(scratch.mirrored(named), Path(named).resolve())
     if gap := KERNEL_GAPS.get((has_landlock, scratch.is_held)):
-        scratch.note(UNGUARDED, gap)
+        scratch.note(GAP, gap)
     (commands := Path(scratch.temporary, COMMANDS)).mkdir(parents=True, exist_ok=True)
     for name in copy_commands.NAMES:
         if program := shutil.which(name):
@@ -105,43 +112,54 @@ def make(scratch: Scratch, command: Sequence[str]) -> None:
     mirror.link(Path(scratch.temporary, headers.name), headers)
 
 
-def variables(scratch: Scratch, users: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment variables that select ``scratch``, for a script that would have ``users``."""
-    mirrored = {
-        name: str(scratch.mirrored(value))
+def _folders_to_mirror(scratch: Scratch, users: Mapping[str, str]) -> dict[str, str]:
+    return {"HOME": os.path.expanduser("~")} | {
+        name: value
         for name, value in users.items()
         if MIRRORED_VARIABLES.fullmatch(name) and os.path.isabs(value)
         if os.path.realpath(value) not in scratch.caches
     }
+
+
+def variables(scratch: Scratch, users: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment variables that select ``scratch``, for a script that would have ``users``."""
+    mirrored = {
+        name: str(scratch.mirrored(real)) for name, real in _folders_to_mirror(scratch, users).items()
+    }
+    if os.path.isdir(cache_folders(users)["triton"]):  # see TORCHINDUCTOR_CACHE_DIR
+        mirrored["TRITON_HOME"] = users.get("TRITON_HOME") or os.path.expanduser("~")
     return mirrored | {
         VARIABLE: json.dumps(scratch),
         EARLY_HOOK: HOOKS,
-        "HOME": str(scratch.mirrored(os.path.expanduser("~"))),
         "PWD": str(scratch.work),
         "TMPDIR": scratch.temporary,
         "PATH": os.pathsep.join([str(Path(scratch.temporary, COMMANDS)), users.get("PATH", os.defpath)]),
-        # These caches store absolute paths, which must be the same in the next run.
+        # This cache stores absolute paths, which must be the same in the next run.
         "TORCHINDUCTOR_CACHE_DIR": str(cache_folders(users)["inductor"]),
-        "TRITON_HOME": users.get("TRITON_HOME") or os.path.expanduser("~"),
         "WANDB_MODE": "offline" if users.get("WANDB_MODE") == "offline" else "disabled",
     }
 
 
 class Notes(NamedTuple):
-    """What has happened in a scratch folder: the ``refused`` paths, the ``dropped`` uploads, and what the
-    kernels have left ``unguarded``."""
+    """What has happened in a scratch folder.
+
+    refused:  the paths outside to which the script would have written
+    tried:    those that it would have opened for reading and writing
+    dropped:  its uploads
+    gaps:     a line for each thing that the kernel or the mirror could not do
+    """
 
     refused: Sequence[str] = ()
+    tried: Sequence[str] = ()
     dropped: Sequence[str] = ()
-    unguarded: Sequence[str] = ()
+    gaps: Sequence[str] = ()
 
-    @property
-    def refusal(self) -> str:
-        """The reason why the script was not tested, or ""."""
-        if not self.refused:
+    def refusal(self, has_failed: bool) -> str:
+        """Return the reason why the script was not tested, or ""."""
+        if not (paths := [*self.refused, *(self.tried if has_failed else ())]):
             return ""
         return (
-            f"it writes to {some([*self.refused])}, outside the scratch folder, and that was refused; "
+            f"it writes to {some(paths)}, outside the scratch folder, and that was refused; "
             "give it a relative path"
         )
 
@@ -149,13 +167,14 @@ class Notes(NamedTuple):
     def lines(self) -> list[str]:
         """What a verdict must say besides."""
         dropped = [f"These uploads were dropped: {some([*self.dropped])}"] if self.dropped else []
-        return [*dropped, *self.unguarded]
+        tried = [f"The script could only read {some([*self.tried])}"] if self.tried else []
+        return [*dropped, *tried, *self.gaps]
 
 
 def read_notes(run: Path) -> Notes:
     file = run / MIRROR / NOTES
     noted = [json.loads(line) for line in file.read_bytes().splitlines()] if file.exists() else []
-    texts = ({masked(text) for of, text in noted if of == kind} for kind in (REFUSED, DROPPED, UNGUARDED))
+    texts = ({masked(text) for of, text in noted if of == kind} for kind in KINDS)
     return Notes(*map(sorted, texts))
 
 

@@ -169,10 +169,18 @@ def _adapt_wandb() -> None:
 
     @functools.wraps(init)
     def init_without_server(*args: Any, **kwargs: Any) -> object:
-        mode = kwargs.get("mode") or os.environ.get("WANDB_MODE")
-        if _are_dropped() and mode != "offline":
-            _note("" if kwargs.get("mode") == "disabled" else "W&B")
-            kwargs["mode"] = "disabled"
-        return init(*args, **kwargs)
+        mode = kwargs.get("mode") or os.environ.get("WANDB_MODE", "")
+        if not _are_dropped() or "offline" in mode or kwargs.get("mode") == "disabled":
+            return init(*args, **kwargs)
+        _note("W&B")
+        run = init(*args, **kwargs | {"mode": "disabled"})
+        place = {name: kwargs[name] for name in ("entity", "project") if kwargs.get(name)}
+
+        def read_artifact(artifact_or_name: Any, type: str | None = None, **others: Any) -> object:
+            is_named = isinstance(artifact_or_name, str)
+            return wandb.Api(place).artifact(artifact_or_name, type) if is_named else artifact_or_name
+
+        run.use_artifact = wandb.use_artifact = read_artifact  # a disabled run returns None
+        return run
 
     wandb.init = init_without_server

@@ -40,7 +40,7 @@ from emulator.rehearsal.report import (
     take_reports,
 )
 from emulator.rehearsal.settings import Rehearsal
-from emulator.scratch.setup import Notes, keep_written, read_notes
+from emulator.scratch.setup import keep_written, read_notes
 from faultinject import kind_of
 from faultinject._situations import Recogniser, unmet_line
 from faultinject.run_faults import SAVE_POINTS
@@ -118,7 +118,8 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         reports = take_reports(rehearsal.folder)
         reports += list(shared_usages(rehearsal, reports))
         reports += [Substitute("uploads", f"dropped: {some([*notes.dropped])}")] if notes.dropped else []
-        problems = [f"the script was not tested: {notes.refusal}"] if notes.refused else []
+        refusal = notes.refusal(has_failed=status != OK)
+        problems = [f"the script was not tested: {refusal}"] if refusal else []
         problems += summary.problems(rehearsal, reports, failed=status != OK)
         step = step_time.predict_step(rehearsal.folder, timing, keep)
         is_disturbed = step is None and any(usage.disturbed_steps for usage in usages_in(reports))
@@ -135,7 +136,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
             problems += load.problems()
             details += [load.headline(), *load.lines()]
         result = Result(
-            _outcome(status, reports, notes, [*problems, *checked.problems]), time.monotonic() - began_s
+            _outcome(status, reports, refusal, [*problems, *checked.problems]), time.monotonic() - began_s
         )
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
             passed = status == OK and not (problems or checked.problems) and checked.result is not None
@@ -157,7 +158,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
                     answer=answer,
                     details=details,
                 )
-        elif reports or notes.refused:
+        elif reports or refusal:
             lines = [*problems, "; ".join([f"GPU memory: {fit.verdict}", *fit.doubts]), *answer, *details]
             _conclude_program(rehearsal, reports, result, lines, keep)
         else:
@@ -174,8 +175,8 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
     return status
 
 
-def _outcome(status: int, reports: Sequence[Report], notes: Notes, problems: Sequence[str]) -> str:
-    if notes.refused or (status and mock_error(reports)):
+def _outcome(status: int, reports: Sequence[Report], refusal: str, problems: Sequence[str]) -> str:
+    if refusal or (status and mock_error(reports)):
         return "NOT TESTED"
     if status and Stopped() in reports and not problems:
         return "STOPPED"

@@ -85,8 +85,8 @@ class Verdict:
 
 def last_error(run: Run) -> str:
     """Return the most telling line of the last submission's output."""
-    if run.notes.refused:
-        return run.notes.refusal
+    if refusal := run.notes.refusal(has_failed=True):
+        return refusal
     tail = run.output.read_bytes()[-(1 << 18) :].decode(errors="replace").rpartition("--- submission")[2]
     lines = [PREFIX.sub("", line).strip() for line in tail.splitlines()[1:] if line.strip()]
     errors = [found[1] for line in lines if (found := ERROR_LINE.match(line))]

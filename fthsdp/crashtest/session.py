@@ -253,9 +253,9 @@ class CrashTest:
         run = self.execute(job, **settings)
         self.report.left_out |= _left_out(run)
         self.report.notes += [line for line in run.notes.lines if line not in self.report.notes]
-        if outside := run.notes.refusal or _saves_remotely(run):
-            raise NotTested(f"{_shown(job.command)} was not tested: {outside}")
         why = why_unfinished(run)
+        if outside := run.notes.refusal(has_failed=bool(why)) or _saves_remotely(run):
+            raise NotTested(f"{_shown(job.command)} was not tested: {outside}")
         history = history_of(run.records)
         if not why and history.trainer is None and len(history.steps) < len(history.all_steps):
             why = "it trains in several processes one after another; test each stage by itself"

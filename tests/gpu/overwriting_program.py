@@ -35,7 +35,8 @@ if __name__ == "__main__":
                 (save_file, load_file, "a.safetensors"),
             ):
                 save(large, name)
-                assert os.stat(name).st_blocks * 512 < 1 << 20 < os.stat(name).st_size
+                for found in map(os.stat, (name, shutil.copy(name, "copy"))):
+                    assert found.st_blocks * 512 < 1 << 20 < found.st_size
                 loaded = load(name)
                 assert loaded.pop("large").shape == placeholders.shape
                 small = {name: large[name] for name in large if name != "large"}

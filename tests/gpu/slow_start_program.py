@@ -14,6 +14,7 @@ from emulator.rehearsal._start_phase import FILES
 from fthsdp import Sharded, Trainer, local_device
 
 REPLICA, LIFE = os.environ["FTHSDP_REPLICA"], os.environ["FTHSDP_LIFE"]
+RUN = Path(os.environ["FTHSDP_JOURNALS"]).parent
 PATIENCE_S = 60
 
 
@@ -30,7 +31,7 @@ def wait_until(is_so, what):
 
 
 def wait_for_phase(name):
-    wait_until(lambda: Path(f"job/{FILES}{REPLICA}-0").read_text() == name, name)
+    wait_until(lambda: (RUN / f"{FILES}{REPLICA}-0").read_text() == name, name)
 
 
 def make(shard, shards):

@@ -1,8 +1,10 @@
 """The scratch folder of dry runs and crash tests, with shells and small programs in place of a training."""
 
+import contextlib
 import json
 import os
 import shlex
+import sqlite3
 import subprocess
 import sys
 from pathlib import Path
@@ -47,7 +49,7 @@ class User:
         (self.project / "linked").symlink_to(self.volume)
         monkeypatch.setenv("HOME", str(self.home))
         monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(folder / "inductor"))
-        for name in ("XDG_CACHE_HOME", "FTHSDP_CACHE", *setup.CACHE_VARIABLES):
+        for name in ("XDG_CACHE_HOME", "FTHSDP_CACHE", "HF_HOME", "TORCH_HOME", *setup.CACHE_VARIABLES):
             monkeypatch.delenv(name, raising=False)
         monkeypatch.setattr(mirror, "FOLDER_ENTRIES", 6)  # so that "many" is a link
 
@@ -101,7 +103,7 @@ def test_a_shell_reads_the_users_files_and_writes_its_own(user, name):
     assert (work / "many/0/x.pt").read_text() == "new\n" and (work / "many/1/x.pt").stat().st_size == 5
     assert (work / "out/step-9/model.pt").read_bytes() == LARGE + b"more\n"
     assert (work / "new/deep/config.json").exists() and not (work / "many/3").exists()
-    assert bool(user.notes.unguarded) == (not user.landlock)
+    assert bool(user.notes.gaps) == (not user.landlock)
 
 
 @pytest.mark.parametrize("name", KERNELS)
@@ -112,7 +114,7 @@ def test_python_writes_through_every_kind_of_link(user, name):
         shutil.rmtree("many/0")
         shutil.rmtree("many")
         for name in ("out/last.pt", "linked/last.pt", "~/.cache/trainer/last.pt", "../project/config.json"):
-            pathlib.Path(name).expanduser().write_text("new")
+            pathlib.Path(name).expanduser().resolve().write_text("new")
             print(pathlib.Path(name).expanduser().read_text())
     """)
     assert (output, user.notes.refused) == ("new\n" * 4, [])
@@ -133,7 +135,8 @@ def test_a_write_of_python_to_the_real_working_folder_is_refused_even_if_the_scr
     user.make(name)
     file = user.project / "config.json"
     user.python(f"import contextlib\nwith contextlib.suppress(OSError): open('{file}', 'w')")
-    assert user.status == 0 and str(file) in user.notes.refusal and "relative path" in user.notes.refusal
+    refusal = user.notes.refusal(has_failed=False)
+    assert user.status == 0 and str(file) in refusal and "relative path" in refusal
 
 
 def test_landlock_alone_stops_a_shell(user):
@@ -149,21 +152,61 @@ def test_calls_that_would_change_nothing_are_no_refusals(user):
 
 
 def test_caches_grow_but_keep_their_checkpoints(user, monkeypatch):
-    monkeypatch.setenv("HF_HOME", str(cache := user.run.with_name("not") / "yet"))
-    user.put(cache / "runs/last.pt", LARGE)
+    monkeypatch.setenv("HF_HUB_CACHE", str(cache := user.run.with_name("not") / "yet"))
+    user.put(cache / "runs/pytorch_model.bin", LARGE)
     user.make()
     user.shell("""
         echo x > $TORCHINDUCTOR_CACHE_DIR/graph
-        echo x > $HF_HOME/new.pt; mv $HF_HOME/new.pt $HF_HOME/model.pt
-        ! rm $HF_HOME/runs/last.pt
+        cd $HF_HUB_CACHE; echo x > new.pt; mv new.pt model.pt; ! mv runs other
     """)
-    assert (user.status, user.notes.refused) == (0, [str(cache / "runs/last.pt")])
+    assert (user.status, user.notes.refused) == (0, [str(cache / "runs")])
     assert (cache / "model.pt").exists() and (user.run.with_name("inductor") / "graph").exists()
 
 
+def test_checkpoints_beside_the_caches_of_hugging_face_go_into_the_mirror(user, monkeypatch):
+    monkeypatch.setenv("HF_HOME", str(home := user.run.with_name("hf")))
+    user.make()
+    user.shell("mkdir $HF_HOME/run; echo x > $HF_HOME/run/model.pt; echo x > $HF_HOME/hub/blob")
+    assert (user.status, user.notes.refused) == (0, [])
+    assert (home / "hub/blob").exists() and not (home / "run").exists()
+
+
 def test_a_cache_that_contains_the_project_is_not_writable(user, monkeypatch):
-    monkeypatch.setenv("HF_HOME", str(user.home))
+    monkeypatch.setenv("HF_HUB_CACHE", str(user.home))
     assert str(user.home) not in user.make().caches
+
+
+def test_a_query_of_a_database_outside_is_no_refusal_unless_the_script_fails(user):
+    with contextlib.closing(sqlite3.connect(file := user.volume / "index.db")) as database:
+        database.execute("CREATE TABLE rows (x)")
+    user.make()
+    output = user.python(
+        f"import sqlite3; print(sqlite3.connect('{file}').execute('SELECT * FROM rows').fetchall())"
+    )
+    assert (output, user.notes.refusal(has_failed=False)) == ("[]\n", "")
+    assert str(file) in user.notes.refusal(has_failed=True)
+
+
+def test_git_finds_a_clean_repository_clean(user):
+    git = "git -c user.name=u -c user.email=u@example.com"
+    subprocess.run(
+        f"git init -q && git add . && {git} commit -qm all", shell=True, cwd=user.project, check=True
+    )
+    user.make()
+    output = user.shell("git status --porcelain; git describe --always --dirty")
+    assert (len(output.split()), "dirty" in output, user.notes.refused) == (1, False, [])
+
+
+def test_a_write_into_a_large_dataset_hides_none_of_its_files(user):
+    for number in range(2001):  # above the limit that the guard's process has
+        (user.project / f"many/0/{number}.jpg").touch()
+    user.make()
+    assert user.shell("touch many/index.lock; find many -name '*.jpg' | wc -l") == "2001\n"
+
+
+def test_folders_keep_their_times(user):
+    os.utime(user.project / "out/step-9", (1e9, 1e9))
+    assert (user.make().work / "out/step-9").stat().st_mtime == 1e9
 
 
 def test_the_runs_folder_may_lie_among_the_users_runs_and_keeps_only_what_was_written(user):
@@ -233,6 +276,7 @@ rclone copy out other
 rsync -a host:data/ out
 rsync -a out/ other
 hf download team/model
+git stash push
 git describe --dirty""".splitlines()
 WRITES = """aws s3 cp out s3://b/x --recursive --acl private
 aws s3 sync --acl private out s3://b/x
@@ -245,6 +289,8 @@ gsutil -m rsync -r out gs://b/x
 gcloud storage cp out gs://b/x
 s5cmd cp o* s3://b/x --concurrency 8
 rclone sync out remote:b/x
+rclone --config config copy out remote:b/x
+gsutil -m cp config gs://b/x
 rclone delete remote:b/x
 rsync -a --remove-source-files host:data/ out
 scp out user@host:models

@@ -62,6 +62,8 @@ datasets.Dataset.from_dict({"x": [1]}).push_to_hub("team/data")
 import wandb
 with wandb.init(project="real", id="real-run", resume="allow", mode="online") as run:
     run.log({"loss": 1.0})
+    wandb.Api = lambda place: type("Api", (), {"artifact": lambda self, name, type: (place, name)})()
+    assert run.use_artifact("data:v1") == ({"project": "real"}, "data:v1")
 """,
         ["W&B"],
     ),

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from emulator.scratch import kernel
+from emulator.scratch import kernel, setup
 from ftruntime.native import cache_folder
 from tests.gpu import overwriting_program
 from tests.gpu.users_files import LARGE, snapshot
@@ -32,8 +32,9 @@ def user(tmp_path):
     for name in overwriting_program.TRAINED:
         (home / "training" / name).parent.mkdir(parents=True, exist_ok=True)
         (home / "training" / name).write_bytes(LARGE)
-    for name in ("huggingface", "torch"):  # the tools create these if they are missing
-        (home / ".cache" / name).mkdir()
+    for _, library, caches in setup.LIBRARY_CACHES:  # the tools create these if they are missing
+        for cache in caches:
+            (home / ".cache" / library / cache).mkdir(parents=True)
     shutil.copy(overwriting_program.__file__, home / "training/train.py")
     variables = {
         "HOME": str(home),
