@@ -31,6 +31,7 @@ DEBUGGER_QUIT: Final = "BdbQuit"  # the user has quit a debugger, which ends the
 _JOB_FINISHED: Final = "job finished"  # the start is refused, since its new settings would train no step
 JOB_REFUSED: Final = "job refused"  # its script would train a wrong model, so no replica may go on
 NEXT_PHASE: Final = "next phase"  # no failure: the script has reached its next Trainer, which needs a restart
+_IN_HOOK: Final = "_fthsdp_is_from_hook"  # marks an error
 # The kinds that no samples can cause.
 REFUSALS: Final = frozenset(("ConfigError", COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, DEBUGGER_QUIT)) | {
     DATA_DIFFERS,
@@ -50,6 +51,7 @@ class FailureRecord(msgspec.Struct, frozen=True):
                nobody. The rank that writes such a record has usually only waited. For
                ``COMPUTES_DIFFERENTLY``, the positions at which the mismatch begins
     limit:     the deadline by which the rank has ended itself, if it has
+    is_hook:   an update hook has raised the error, so a later step does not show that it has passed
     """
 
     step: int
@@ -59,6 +61,15 @@ class FailureRecord(msgspec.Struct, frozen=True):
     format: int = FORMAT
     culprits: tuple[int, ...] = ()
     limit: Limit | None = None
+    is_hook: bool = False
+
+
+def mark_hook_error(error: BaseException) -> None:
+    vars(error)[_IN_HOOK] = True
+
+
+def is_hook_error(error: BaseException) -> bool:
+    return _IN_HOOK in vars(error)
 
 
 def write_failure(record: FailureRecord) -> None:

@@ -24,7 +24,9 @@ def draw_coincidence(r: Random, history: History) -> History:
     history = replace(history, fetch_s=0.0, replay_s=0.0)
     can_share_state = history.script == "trainer" and launch.replicas > 1
     with_peers = [_writer_loses_the_storage, _hang_follows_a_pause] * (4 * can_share_state)
-    with_trainer = [_error_meets_cleanup] * (4 * (history.script == "trainer"))
+    with_trainer = [_error_meets_cleanup, _error_meets_cleanup, _hook_fails] * (
+        2 * (history.script == "trainer")
+    )
     return r.choice((*_ANY_JOB, *with_peers, *with_trainer))(r, history)
 
 
@@ -97,6 +99,14 @@ def _hang_follows_a_pause(r: Random, history: History) -> History:
     # The others train on until the replica is overdue.
     until = 15 + round((seconds + 100) / step_s)
     return _with(replace(history, habits=habits, step_s=step_s), pause, hang, until=until)
+
+
+def _hook_fails(r: Random, history: History) -> History:
+    """A hook that has changed nothing raises an error, in one replica or in all."""
+    launch, step = history.launches[0], r.randint(3, 6)
+    ranks = [(replica, r.randrange(launch.ranks)) for replica in range(r.choice((1, launch.replicas)))]
+    errors = (_fault("out_of_memory", point="compute.launch", step=step, rank=rank) for rank in ranks)
+    return _with(history, *(replace(error, wait=("hook",)) for error in errors))
 
 
 def _error_meets_cleanup(r: Random, history: History) -> History:

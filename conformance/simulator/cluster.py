@@ -46,6 +46,7 @@ class Rank:
 
     step, step_at_s:  the newest step that it has computed, and when; at first, the job's step and its start
     error:            what its next computation raises; ``fails_perturbed`` also leaves the weights changed
+    hook_error:       what its next hook raises, which changes no state
     has_met_damage:   it has needed a checkpoint that a fault has damaged
     is_replaced:      a fault has let its successor start while it still lives
     """
@@ -63,6 +64,7 @@ class Rank:
     has_met_damage: bool = False
     is_replaced: bool = False
     error: str = ""
+    hook_error: str = ""
     fails_perturbed: bool = False
     waits: list[Wait] = field(default_factory=list)
     evaluation_s: float = 0.0

@@ -227,8 +227,12 @@ class Effects:
         for rank in ranks:
             rank.error = error
 
-    def out_of_memory(self, fault: devices.OutOfMemory) -> None:
+    def out_of_memory(self, fault: devices.OutOfMemory, *traits: WaitTrait) -> None:
         self._raise(fault, DEVICE_ERRORS["out_of_memory"])
+        for rank in (
+            self._ranks(fault) if "hook" in traits and self._judge.history.script == "trainer" else ()
+        ):
+            rank.error, rank.hook_error = "", rank.error
 
     def corrupt_parameter(self, fault: devices.CorruptParameter) -> None:
         """Let the script fail at a moment at which it has changed its weights."""

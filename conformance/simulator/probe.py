@@ -69,14 +69,17 @@ class Probe:
         self.compile()
         self._work(self.history.step_s)
         self._wait(self.rank.waits + self._injector.effects.server_waits)
-        if self.rank.error:
+        self.raise_if(self.rank.error)
+
+    def raise_if(self, error: str) -> None:
+        if error:
             self.rank.has_raised = True
             habits, ranks = self.history.habits, self._judge.cluster.launch.ranks
             if "upload" in habits:
                 self._delay_exit(costs.PAUSE, UPLOAD_S)
             if "thread" in habits or ("destroy" in habits and ranks > 1):
                 self._delay_exit(costs.BLOCKED_EXIT)
-            raise InjectedError(f"{self.rank.error} (injected)")
+            raise InjectedError(f"{error} (injected)")
 
     def _delay_exit(self, cost: costs.Cost, seconds: float = 0.0) -> None:
         """Charge a wait on top of the error, whose charge has the restart."""

@@ -75,7 +75,8 @@ def _check_launch(history: History, launch: Launch, name: str) -> None:
                 f"{where}: {kind_of(fault)} is not simulated here; write one of {', '.join(kinds)}"
             )
         for trait in injection.wait:
-            if trait not in WAIT_TRAITS.get(kind_of(fault), ()):
+            is_hook_error = (kind_of(fault), trait) == ("out_of_memory", "hook")
+            if not (is_hook_error or trait in WAIT_TRAITS.get(kind_of(fault), ())):
                 raise ConfigError(
                     f"{where} has the wait {trait!r}, which {kind_of(fault)} cannot: leave it out"
                 )

@@ -28,6 +28,8 @@ WRITER: Final = "fthsdp"  # among the states of callbacks, which is where transf
 class ResumedTrainer(Trainer):
     """A Trainer that keeps its checkpoints and resumes as ``request`` says."""
 
+    _holds_hook_errors = False  # a callback may raise to reject an update
+
     def __init__(self, request: Request, *args: Any, **kwargs: Any) -> None:
         self._request = request
         super().__init__(*args, **kwargs)

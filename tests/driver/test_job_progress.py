@@ -268,3 +268,15 @@ def test_a_record_is_read_once_and_a_damaged_one_counts_as_none(tmp_path, monkey
     for content in (b'{"step": 3', b"[]", b'{"step": 3, "kind": "", "message": "", "format": 2}', b"\xff"):
         path.write_bytes(content)
         assert take_failure(path) is None
+
+
+@pytest.mark.parametrize(
+    ("replicas", "apart_s", "is_given_up", "is_fatal"),
+    [((0, 0, 0), 10, True, False), ((0, 1, 0, 0), 10, True, True), ((0, 1, 0, 0), 700, False, False)],
+)
+def test_errors_of_a_hook_add_up_although_each_start_gets_further(replicas, apart_s, is_given_up, is_fatal):
+    progress, error = JobProgress(3, 600), FailureRecord(1, "OSError", "no tracker", is_hook=True)
+    for count, replica in enumerate(replicas, 1):
+        progress.see(at(10 * count), 0.0)
+        why = progress.failed(life(replica), "exit 1", error, count * apart_s, 5)
+    assert ("no tracker" in why, bool(progress.fatal)) == (is_given_up, is_fatal)

@@ -66,3 +66,12 @@ def test_a_resized_job_blames_no_host_for_a_damaged_checkpoint(simulator, on_unr
     log = story(check(simulator, history))
     assert "continues at step 2" in log and "attributed to host" not in log
     assert ("tell forget 4" in log) == (on_unreadable == "wait")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", [{"ranks": 2}, {"replicas": 2}], ids=str)
+def test_an_error_in_a_hook_of_each_replica_loses_no_step(simulator, shape):
+    ranks = [[replica, 0] for replica in range(shape.get("replicas", 1))]
+    errors = [fault("out_of_memory", rank=rank, wait=["hook"]) for rank in ranks]
+    outcome = check(simulator, job(*errors, script="trainer", until=6, **shape))
+    assert times_of(outcome, "before_update has failed") and not times_of(outcome, "the job rolls back")

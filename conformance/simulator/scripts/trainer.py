@@ -141,6 +141,8 @@ class Model(torch.nn.Module):
             shares = np.concatenate([part.grad.numpy() for part in self.parts])[:-1] / slopes(self.values())
             times = np.maximum(shares != 0, np.rint(shares * update.weight)).astype(int)
             self._before = self.values(), np.repeat(np.arange(len(times)), times).tolist()
+        error, self._probe.rank.hook_error = self._probe.rank.hook_error, ""
+        self._probe.raise_if(error)
 
     def _mark_overflow(self) -> list[int]:
         """Return the samples of a step that has overflowed, and mark them in the weights."""

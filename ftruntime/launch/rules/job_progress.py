@@ -8,9 +8,13 @@ working on. After a rollback, that step must be higher than any before.
     ``tries`` of one replica                                   that replica is given up
     the same, and a second replica keeps failing on those      the job ends
     samples, or most replicas at that step
+    ``tries`` in a hook of one replica, and one in another's   the job ends
     most replicas at one step                                  no host is blamed
     ``tries`` at a replica's start, for ``patience_s``         the job ends if it cannot train without it
     ``tries`` starts in a row, once the job has finished       that replica is given up
+
+The step of a hook's error is kept, so each start gets further although the error lasts. Such a failure is
+open until the replica has had no other for ``patience_s``.
 
 A script without a Trainer gets past its failures with a higher optimizer step, or a newer checkpoint.
 """
@@ -74,6 +78,9 @@ class JobProgress:
         self._tries = tries
         self._failed_starts = Counter[Replica]()  # in a row
         self._patience_s = patience_s
+        self._hook_errors: dict[
+            Replica, tuple[int, float]
+        ] = {}  # how many are open, and the time of the last
         self._head: Head | None = None
         self._plans: dict[Replica, Plan] = {}  # the last one in which each replica trained
         self._down: dict[Replica, OpenFailure] = {}  # the replicas that have not trained since a failure
@@ -166,6 +173,8 @@ class JobProgress:
         self._failed_starts[replica] += not member.incarnation
         if self.misses_the_end(replica):
             return f"out of retries after {self._failed_starts[replica]} starts in a row: {reason}"
+        if record is not None and record.is_hook and self._is_lasting_hook_error(replica, now):
+            return f"out of retries after {self._tries} starts whose hook failed: {new.message}"
         own = [one for one in self.open if one.replica == replica and not (one.at_start or one.is_free)]
         if at_start or is_free or not 0 < self._tries <= len(own):
             return ""
@@ -183,6 +192,16 @@ class JobProgress:
         if own[0].step < new.step:
             where = "on the same samples" if new.samples else "before they had trained"
         return f"out of retries after {self._tries} starts that failed {where}: {new.message}"
+
+    def _is_lasting_hook_error(self, replica: Replica, now: float) -> bool:
+        recent = {one: seen for one, seen in self._hook_errors.items() if now - seen[1] < self._patience_s}
+        count = 1 + recent.get(replica, (0, now))[0]
+        self._hook_errors = recent | {replica: (count, now)}
+        if not 0 < self._tries <= count:
+            return False
+        if len(self._hook_errors) > 1:
+            self.fatal = f"the hooks of its replicas keep failing, and it has reached step {self.highest}"
+        return True
 
     def failed_alone(self, reason: str, now: float) -> str:
         """Count a failure of a script without a Trainer after a step, and return as ``failed`` does."""
@@ -222,6 +241,7 @@ class JobProgress:
     def forget(self, replica: Replica) -> None:
         self.open = [failure for failure in self.open if failure.replica != replica]
         del self._failed_starts[replica]
+        self._hook_errors.pop(replica, None)
 
 
 def _untrained(head: Head, ranges: tuple[SampleRange, ...]) -> tuple[SampleRange, ...]:

@@ -25,6 +25,7 @@ from ftruntime.failure_record import (
     FailureRecord,
     finished_record,
     is_debugger_quit,
+    is_hook_error,
     note_debugger_quit,
     write_failure,
 )
@@ -121,8 +122,11 @@ class FailureReport:
         cause, status = cause_and_status(error)
         if isinstance(error, ConfigError):
             status = self._status_of(error)
-        record = FailureRecord(self._step or 0, type(cause).__name__, _line_of(cause), self._samples)
-        return RankError(finished_record(record), status, time.time(), self._round_s)
+        return RankError(finished_record(self._record(cause)), status, time.time(), self._round_s)
+
+    def _record(self, error: BaseException) -> FailureRecord:
+        kind, is_hook = type(error).__name__, is_hook_error(error)
+        return FailureRecord(self._step or 0, kind, _line_of(error), self._samples, is_hook=is_hook)
 
     def _script_ended(self, error: BaseException | None) -> None:
         if error is None or is_clean_exit(error):
@@ -179,7 +183,7 @@ class FailureReport:
         if not (_SHOWN in vars(error) and _only_prints(self._next)):
             self._next(kind, error, trace)
         if self._step is not None and isinstance(error, Exception) and launched():
-            write_failure(FailureRecord(self._step, kind.__name__, text, self._samples))
+            write_failure(self._record(error))
             samples = (
                 f", from sample {self._samples[1]} of stream {self._samples[0]}" if self._samples else ""
             )

@@ -180,6 +180,10 @@ class Buffers:
     def parts(self) -> list[Part]:
         return [buffer.part() for buffer in self._stored]
 
+    def live(self) -> list[Tensor]:
+        """Return the buffers that the model has now."""
+        return [buffer.tensor for buffer in self._all]
+
     def computed(self) -> dict[str, Tensor]:
         """Return this rank's shards of the non-persistent buffers, which the script computes, by name."""
         return {buffer.name: buffer.shard() for buffer in self._all if not buffer.persistent}

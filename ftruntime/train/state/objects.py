@@ -104,6 +104,11 @@ class StateObject:
         """Whether a tensor has another version than at ``commit``. It runs none of the object's code."""
         return any(tensor._version != version for tensor, version in self._read.values())
 
+    def look(self) -> tuple[bytes, object]:
+        """Return the object's plain values as they are now, and the addresses and versions of its tensors."""
+        values, tensors = self._split()
+        return values, [(local(tensor).data_ptr(), tensor._version) for tensor in tensors.values()]
+
     def changed(self, tensors_too: bool = True) -> str:
         """Return the name of something that has changed since ``commit``, or "" if nothing has."""
         values, tensors = self._split()

@@ -43,7 +43,7 @@ class StateSampler:
 
     def take(self) -> StateSample | None:
         """Return a sample of the present state. It takes one operation, and does not wait for the device."""
-        if (addresses := self._present_addresses()) != self._addresses:
+        if (addresses := self.present_addresses()) != self._addresses:
             self._addresses = addresses
             self._locate(self._state.script_parts)
         if not self._views:
@@ -51,10 +51,14 @@ class StateSampler:
         self._committed = torch.cat(self._views)
         return StateSample(self._committed, self._places, self._state.find_write, self._is_written)
 
+    def present(self) -> list[Tensor]:
+        """Return a sample of the tensors that ``take`` has last found, if there are any."""
+        return [torch.cat(self._views)] if self._views else []
+
     def look_for_writes(self) -> None:
         """Note whether the weights differ from the last sample, without waiting for the device. Call it after
         a backward pass, before a script that perturbs its weights can put them back."""
-        self._has_moved |= bool(self._addresses) and self._present_addresses() != self._addresses
+        self._has_moved |= bool(self._addresses) and self.present_addresses() != self._addresses
         if self._committed is None or self._has_moved:
             return
         differs = torch.cat(self._views).ne(self._committed).any()
@@ -67,7 +71,7 @@ class StateSampler:
     def _is_written(self) -> bool:
         return self._has_moved or bool(self._host_copy) or self._state.is_written()
 
-    def _present_addresses(self) -> list[int]:
+    def present_addresses(self) -> list[int]:
         tensors = (part.tensor for part in self._state.script_parts)
         return [getattr(tensor, "_local_tensor", tensor).data_ptr() for tensor in tensors]
 

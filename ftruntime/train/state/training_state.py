@@ -234,6 +234,22 @@ class State:
         versions = [part.tensor._version for part in self._params]
         return versions != self._versions or any(one.is_written() for one in self.objects)
 
+    def versions(self) -> object:
+        """Return a value that changes with the model and the optimizers, except by writes through ``.data``.
+        It does not wait for the device."""
+        tensors = [part.tensor for part in (*self._params, *self.optimizer.parts)]
+        tensors += [] if self._buffers is None else self._buffers.live()
+        groups = self._optimizers.param_groups
+        values = [value for group in groups for key, value in group.items() if key != "params"]
+        tensors += [value for value in values if isinstance(value, Tensor)]
+        numbers = [repr(value) for value in values if isinstance(value, int | float | tuple)]
+        return [(id(one), one._version) for one in tensors], numbers, list(map(len, self._optimizers.states))
+
+    def gradients(self) -> list[Tensor]:
+        """Return the gradients that the model and the optimizers have now."""
+        outside = (one for group in self._optimizers.param_groups for one in group["params"])
+        return [one.grad for one in (*self.param_names, *outside) if one.grad is not None]
+
     def find_write(self) -> str:
         """Return the name of what the step's body has changed, or "". It may wait for the device."""
         if found := self.changed():
