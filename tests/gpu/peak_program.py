@@ -84,7 +84,9 @@ def main(fault):
     data = torch.utils.data.DataLoader(torch.randn(4096, WIDTH))
     config = {"min_replicas": 2} if fault == "edit-and-wait" else {}
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-    job = Trainer(model, optimizer, data, after_update=after_update, config=config, save_last=False)
+    # With a constant batch, a survivor would accumulate, and so hold its gradients beside its activations.
+    options = {"batch": "elastic", "config": config, "save_last": False}
+    job = Trainer(model, optimizer, data, after_update=after_update, **options)
     warm_up, passes = None, []
     for step in job.steps(1000):
         purpose = job._work.purpose.name
