@@ -257,11 +257,13 @@ def hook_that_schedules_the_optimizer():
     model, optimizer, loader = parts()
     settings, calls = SimpleNamespace(decay=0.0, lr=0.05, logged=0), Meter()
 
+    groups = optimizer.param_groups
+
     def before_update(update):
         settings.decay = 0.01 * update.step
         settings.logged += 1
         calls.update(1)
-        for group in optimizer.param_groups:
+        for group in groups:
             group["weight_decay"] = settings.decay
 
     job = Saving(

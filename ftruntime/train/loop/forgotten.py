@@ -175,7 +175,9 @@ class ForgottenState:
         )
 
     def _marks(self) -> Marks:
-        found = {name: value for name, value in self._inputs.find().items() if not self._is_exempt(name)}
+        # Loading a state may replace these, so they are looked up each time.
+        groups = [group for one in self._trainee.optimizers.all for group in one.param_groups]
+        found = {name: one for name, one in self._inputs.find(groups).items() if not self._is_exempt(name)}
         self._of_generators = {name for name, value in found.items() if isinstance(value, GENERATORS)}
         self._of_iterators = {name for name, value in found.items() if isinstance(value, Iterator)}
         known = self._memory_of_state() if any(isinstance(one, Tensor) for one in found.values()) else set()

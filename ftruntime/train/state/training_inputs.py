@@ -77,14 +77,15 @@ class TrainingInputs:
         self.stepped: set[str] = set()
         self.is_rough = False
 
-    def find(self) -> dict[str, Any]:
-        """Return the numbers, strings, tensors, generators and lengths by name. Call it within the loop."""
+    def find(self, in_state: Iterable[object]) -> dict[str, Any]:
+        """Return the numbers, strings, tensors, generators and lengths by name, except for those within the
+        objects ``in_state``. Call it within the loop."""
         self._begin(())
         for one in self._saved:  # a ``state_dict`` of the script may collect its variables
             if isinstance(one, dict) or _is_own_class(type(one)):
                 self._follow((name := f"state {id(one)}", ".state_dict"), {name: one})
         saved = {place for place, _ in self._search().values()} - {None}
-        self._begin([*self._saved, torch.default_generator])
+        self._begin([*self._saved, *in_state, torch.default_generator])
         for code, line, variables in own_frames():
             self._read((code, line), code, variables, partial(loop_at, code, line))
         self._waiting.append(("model", None, self._model))
