@@ -27,6 +27,7 @@ _SITE_OFFSET: Final = _BEAT.size + 4  # after a beat, one byte holds the launche
 _SLOT_BYTES: Final = _SITE_OFFSET + _SITE.size
 _CLEANUPS_OFFSET: Final = 1 << 20  # beyond all slots
 _CLEANUP_BYTES: Final = 8192  # enough for the longest message of a ``FailureRecord``
+_DUE_BYTES: Final = 2048  # they follow each rank's cleanup
 _CLEANUP: Final = struct.Struct("qqI")  # a beat, the advances, and the length of what follows
 
 
@@ -67,6 +68,23 @@ class Cleanup(msgspec.Struct, frozen=True):
     waits: bool = False
 
 
+class DueSteps(NamedTuple):
+    """Says what a replica has done in the steps in which it should evaluate or export.
+
+    open:    the step whose work it has begun, and the ``every`` of that work
+    trains:  the last step in which it has gone on from that work to its batches
+    done:    the first and last step of its latest runs of steps whose bodies have ended
+    latest:  for each ``every``, the last step whose work has succeeded
+    passed:  the latest due steps in which it became the main replica only for a retry
+    """
+
+    open: tuple[int, int] | None = None
+    trains: int | None = None
+    done: tuple[tuple[int, int], ...] = ()
+    latest: tuple[tuple[int, int], ...] = ()
+    passed: tuple[int, ...] = ()
+
+
 class Vitals(NamedTuple):
     """Sums up the heartbeats of some ranks of a replica.
 
@@ -77,6 +95,7 @@ class Vitals(NamedTuple):
     site:      a checksum of the stack at which a busy rank stands, preferably one with ``ON_HOST``
     unchanged_s:  for how long ``condition`` and ``advances`` had lasted when the node joined its launcher
     is_saving:  some rank takes part in a last save, and ends by itself if that hangs
+    due:       of the first rank that has shown any
     """
 
     condition: Condition = Condition.UNWATCHED
@@ -88,6 +107,7 @@ class Vitals(NamedTuple):
     unchanged_s: float = 0.0
     cleanup: Cleanup | None = None
     is_saving: bool = False
+    due: DueSteps | None = None
 
 
 def combined(parts: Sequence[Vitals]) -> Vitals:
@@ -96,6 +116,7 @@ def combined(parts: Sequence[Vitals]) -> Vitals:
         advances=sum(part.advances for part in parts),
         is_cut_off=any(part.is_cut_off for part in parts),
         is_saving=any(part.is_saving for part in parts),
+        due=next((part.due for part in parts if part.due), None),
         site=max((part.site for part in parts), default=0),
         cleanup=_combined_cleanup([part.cleanup for part in parts if part.cleanup]),
     )
@@ -124,6 +145,7 @@ class Slot(NamedTuple):
         os.pwrite(slot.file, bytes(_SLOT_BYTES), slot.offset)
         slot.write(0, Vitals())
         slot.write_cleanup(0, 0, None)
+        slot.write_due(None)
         return slot
 
     @property
@@ -169,7 +191,7 @@ class Slot(NamedTuple):
 
     @property
     def _cleanup_offset(self) -> int:
-        return _CLEANUPS_OFFSET + self.offset // _SLOT_BYTES * _CLEANUP_BYTES
+        return _CLEANUPS_OFFSET + self.offset // _SLOT_BYTES * (_CLEANUP_BYTES + _DUE_BYTES)
 
     def write_cleanup(self, beat: int, advances: int, cleanup: Cleanup | None) -> None:
         """A ``beat`` other than 0 promises another in each second, for as long as Python runs."""
@@ -184,6 +206,21 @@ class Slot(NamedTuple):
             body = content[_CLEANUP.size : _CLEANUP.size + length]
             return beat, advances, msgspec.msgpack.decode(body, type=Cleanup) if body else None
         return 0, 0, None
+
+    @property
+    def _due_offset(self) -> int:
+        return self._cleanup_offset + _CLEANUP_BYTES
+
+    def write_due(self, due: DueSteps | None) -> None:
+        """Store ``due``, which outlives the rank."""
+        content = msgspec.msgpack.encode(due)
+        os.pwrite(self.file, len(content).to_bytes(2) + content, self._due_offset)
+
+    def read_due(self) -> DueSteps | None:
+        content = os.pread(self.file, _DUE_BYTES, self._due_offset)
+        with contextlib.suppress(msgspec.DecodeError):  # there is none, or it is being written
+            return msgspec.msgpack.decode(content[2 : 2 + int.from_bytes(content[:2])], type=DueSteps)
+        return None
 
     def note_prompt(self, is_open: bool) -> None:
         os.pwrite(self.file, bytes([is_open]), self.offset + _BEAT.size + 1)

@@ -48,8 +48,8 @@ class Injection(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=T
 
     follows:  its onset counts only from the injection of the previous fault
     calls:    it comes so many system calls after its onset, which reaches moments that have no point
-    wait:     ``hook`` moves an ``out_of_memory`` into a hook of the update, which changes no state. It is
-              also how a ``hang`` or ``loader_stuck`` may wait, as is with the ``gil``. The
+    wait:     ``hook`` moves an ``out_of_memory`` into a hook of the update, which changes no state. A
+              ``hang`` or ``loader_stuck`` may wait there too, or with the ``gil``. The
               latter kind may wait for a ``server``, as all ranks and their restarts then do, which may
               also be the ``storage`` of the checkpoints
     """

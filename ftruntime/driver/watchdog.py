@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Final, NamedTuple
 
-from ftruntime.heartbeat import ON_HOST, Condition, Slot, Vitals
+from ftruntime.heartbeat import ON_HOST, Condition, DueSteps, Slot, Vitals
 from ftruntime.limits import full_limit_s
 from ftruntime.observe.activity import (
     communicates,
@@ -167,6 +167,11 @@ class Watchdog:
             if self._slot is not None:
                 self._slot.release()
                 self._slot = None
+
+    def show_due(self, due: DueSteps) -> None:
+        with self._lock:
+            if self._slot is not None:
+                self._slot.write_due(due)
 
     def note_progress(self) -> None:
         """Time the training thread anew, because its long task has made progress."""

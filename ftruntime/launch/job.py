@@ -327,7 +327,7 @@ class LaunchedJob:
             if self._term is not None:
                 self._term.announce("open" if self._launcher.busy else "ended")
             self._errors.forward()
-            if self._succeeded() and self._supervisor.script.is_plain:
+            if self._succeeded():
                 self._machine.families.release()
             self._undo_if_refused()
             head = self._last_head()
@@ -376,7 +376,8 @@ class LaunchedJob:
     def _succeeded(self) -> bool:
         """Return whether the job trained to the end. Exit statuses are not enough: a script with its own
         signal handler may exit with 0 when interrupted."""
-        return self._states() == {ProcessState.DONE} and not self._was_interrupted
+        is_done = self._states() == {ProcessState.DONE} and not self._was_interrupted
+        return is_done and not self._supervisor.due_work.failure(has_ended=True)
 
     def _never_joined(self) -> bool:
         """Return whether no rank has made a Trainer. A short job may end before this process hears from the
@@ -666,7 +667,9 @@ class LaunchedJob:
         away: dict[str, list[str]] = {}
         for replica in self._given_up():
             away.setdefault(self._launcher.reason(replica), []).append(str(replica))
-        return [f"the job has failed at replica {', '.join(names)}: {why}" for why, names in away.items()]
+        lines = [f"the job has failed at replica {', '.join(names)}: {why}" for why, names in away.items()]
+        failure = self._supervisor.due_work.failure(has_ended=self._states() == {ProcessState.DONE})
+        return [f"the job has failed: {failure}"] * bool(failure) + lines
 
     def _offer_skip(self) -> list[str]:
         """Record the samples on which the job has failed as those of its next step, and return a line with
@@ -733,6 +736,8 @@ class LaunchedJob:
             line += "; the last save was interrupted, or did not advance"
         elif unsaved and self._succeeded() and not head.finished:
             line += "; the script has left its loop without a save: end the job with job.stop()"
+        if loss := self._supervisor.due_work.loss(before=math.inf if head.finished else saved_step(head)):
+            line += f"; {loss}"
         return [line]
 
     def _status_of(self, key: str) -> str:

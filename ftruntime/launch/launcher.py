@@ -558,6 +558,7 @@ class Launcher:
     def _leave(self, replica: _Replica) -> None:
         """End the lease of a replica whose processes are all gone, and restart it if it is to come back."""
         number = replica.number
+        self.supervisor.see_due(number, self._vitals(number).due)
         verdict = self.supervisor.gone(number)
         # A leave that was announced, as after a notice, to grow or for the next phase, is no failure.
         life = replica.status.life
@@ -569,7 +570,7 @@ class Launcher:
         elif verdict.state is ProcessState.DONE and life.end is not None:
             self._log("hangs", number, self.incarnation(number), life.end.culprit or 0)
         restarts = verdict.state is ProcessState.RESTING
-        if verdict.state is not ProcessState.DONE or not self.supervisor.script.is_plain:
+        if verdict.state is not ProcessState.DONE:  # what a script has left running may be an upload
             self._hosts.sweep(number, lambda: None)  # frees the GPUs even if no further life follows
         incarnation = self.incarnation(number)
         self.end_lease(number)

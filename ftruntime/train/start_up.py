@@ -316,6 +316,9 @@ class StartUp:
             raise MisfitError("save_last is True, but FTHSDP_CHECKPOINTS is not set: name a shared folder")
         if me.checkpoints is None and script.settings.get("save_minutes"):
             raise MisfitError("save_minutes is set, but FTHSDP_CHECKPOINTS is not: name a shared folder")
+        # With a request, the framework writes checkpoints of its own at that interval.
+        if me.checkpoints is None and script.settings.get("checkpoint_every") and script.request is None:
+            raise MisfitError("save_every is set, but FTHSDP_CHECKPOINTS is not: name a shared folder")
         settings: dict[str, Any] = {
             "samples_per_step": samples,
             "save_last": None if me.checkpoints is None else True,

@@ -59,11 +59,14 @@ def daemons_alive(folder):
 
 
 @pytest.mark.slow
-def test_a_daemon_of_a_killed_rank_is_gone_before_the_next_life_and_after_the_job(job):
+def test_a_daemon_of_a_killed_rank_is_gone_before_the_next_life_and_that_of_a_success_runs_on(job):
     dies = "if os.environ['FTHSDP_LIFE'] == '0':\n    os.kill(os.getpid(), signal.SIGKILL)\n"
     job.exit_status(launch(job, LEAVES_A_DAEMON + dies, "--tries=2"))
     assert "replica 0, restart 1: done" in job.output
-    assert daemons_alive(job.folder) == []
+    alive = daemons_alive(job.folder)
+    for pid in alive:
+        psutil.Process(pid).kill()
+    assert alive == [int((job.folder / "daemons").read_text().split()[1])]
 
 
 @pytest.mark.slow

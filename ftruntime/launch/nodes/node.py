@@ -130,7 +130,7 @@ class Node:
         self._unchanged_s = self._unchanged_at_join_s = 0.0  # of the vitals
         self._stops = 0  # that the ranks were told of
         self._interrupted: Assignment | None = None  # the newest one whose ranks have got a signal
-        self._has_succeeded = False  # a script without a Trainer has, here; what it has started may run on
+        self._has_succeeded = False  # the script has, here; what it has started may run on
         self._started: Assignment | None = None  # the newest one that had ranks
         self._leaving = False
         self._machine = ThisMachine(loop)
@@ -500,10 +500,11 @@ class Node:
         rank = work.replica, position
         left = ranks.last_error(*rank), ranks.take_failure(*rank), ranks.take_start_note(*rank)
         self._exits.append(RankExit(position, status, *left))
+        self._vitals = self._vitals._replace(due=ranks.due(work.replica))
         self._report()
         if self._alive:
             return
-        self._has_succeeded = self._is_plain() and not any(ended.status for ended in self._exits)
+        self._has_succeeded = not any(ended.status for ended in self._exits)
         if self._sponsor is not None:
             self._sponsor.close()
         if self._leaving:

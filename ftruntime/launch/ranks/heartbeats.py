@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from ftruntime.heartbeat import Cleanup, Condition, Slot, Vitals, combined
+from ftruntime.heartbeat import Cleanup, Condition, DueSteps, Slot, Vitals, combined
 from ftruntime.protocol.ids import Position
 
 from . import descendants, traffic
@@ -60,7 +60,7 @@ class _Rank:
     cleanup_missed: int = 0
 
     def poll(self, position: Position) -> Vitals:
-        vitals = self._poll_watchdog()._replace(position=position)
+        vitals = self._poll_watchdog()._replace(position=position, due=self.slot.read_due())
         beat, advances, cleanup = self.slot.read_cleanup()
         self.cleanup_missed = self.cleanup_missed + 1 if 0 < beat == self.cleanup_beat else 0
         self.cleanup_beat = beat
@@ -103,6 +103,9 @@ class Heartbeats:
 
     def add(self, position: Position, slot: Slot, pid: int) -> None:
         self._ranks[position] = _Rank(slot, pid)
+
+    def due(self) -> DueSteps | None:
+        return next(filter(None, (rank.slot.read_due() for rank in self._ranks.values())), None)
 
     def order_stop(self) -> None:
         self._is_saving = True

@@ -270,6 +270,10 @@ class LocalRanks:
         is_plain = (self._is_plain or count.signs > 0) and not count.has_trainer
         return self._heartbeats[replica].poll(is_plain)
 
+    def due(self, replica: Replica) -> heartbeat.DueSteps | None:
+        """Return the ``due`` of ``vitals`` at any time."""
+        return self._heartbeats[replica].due() if replica in self._heartbeats else None
+
     def order_stop(self, replica: Replica) -> None:
         """Tell the ranks of a replica that seems to hang to save."""
         if replica in self._heartbeats:

@@ -32,7 +32,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from ftruntime._failure_causes import FailureCause, Limit
-from ftruntime.heartbeat import Condition, RankError, Vitals
+from ftruntime.heartbeat import Condition, DueSteps, RankError, Vitals
 from ftruntime.limits import HANG_S, NOTICE_S
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.ending import main_replica
@@ -41,6 +41,7 @@ from ftruntime.protocol.ids import Incarnation, Lineage, MemberId, Position, Rep
 from ftruntime.step_count import StepCount
 
 from ._blocked_exit import BlockedExit
+from .due_work import DueWork
 from .job_progress import JobProgress, OpenFailure
 from .join_deadline import LOOKS, JoinDeadlines
 from .life_end import Cause
@@ -150,6 +151,7 @@ class Life:
     waiting_looks: int = 0  # in a row in its loop without a commit, since another replica has exited
     advances: int = 0  # of its last ``Vitals``
     is_saving: bool = False  # likewise
+    due: DueSteps = field(default_factory=DueSteps)
     blocked_exit: BlockedExit = field(default_factory=BlockedExit)
     end: LifeEnd | None = None
     cause: Cause | None = None  # of its end
@@ -209,6 +211,7 @@ class Supervisor:
         self._first_failure_s: float | None = None
         self._one_is_done = False
         self.progress = JobProgress(self.tries, limits.hang_s)
+        self.due_work = DueWork(self.tries)
         self.script = PlainScript(limits.is_plain, (limits.tries, limits.max_restarts) != (None, None))
         self.look_s = self._deadlines.interval_s
         self.is_ending = False
@@ -320,6 +323,13 @@ class Supervisor:
         if self.script.count.signs:
             self._deadlines.see(number, count)
 
+    def see_due(self, number: Replica, due: DueSteps | None) -> None:
+        """Take in the replica's evaluations and exports, at the latest just before ``gone``."""
+        life = self[number].life
+        if due is not None and due != life.due:
+            self.due_work.see(life.due, due)
+            life.due = due
+
     def _trained(self, replica: ReplicaStatus) -> None:
         replica.policy.proved = True
 
@@ -346,6 +356,7 @@ class Supervisor:
         store, an outage may explain any wait."""
         life = self[number].life
         life.is_saving = vitals.is_saving
+        self.see_due(number, vitals.due)
         if self.is_ending:
             return None
         life.is_debugged = vitals.condition is Condition.DEBUGGED
@@ -625,6 +636,11 @@ class Supervisor:
     def gone(self, number: Replica) -> Verdict:
         """Record that all processes of replica ``number`` have ended, and return the restart decision."""
         replica = self[number]
+        if (end := replica.life.end) is not None:
+            is_of_script = (
+                end.how is Ended.ERROR and not end.gpu_error and replica.life.cause is Cause.FAILURE
+            )
+            self.due_work.ended(replica.life.due, end.reason if is_of_script else "")
         replica.move(replica.verdict.state)
         self._one_is_done |= replica.state is ProcessState.DONE
         replica.growing = False
@@ -656,6 +672,8 @@ class Supervisor:
             return ""
         if self._quit is not None:
             return f"the debugger in replica {self._quit} was quit"
+        if failure := self.due_work.failure(has_ended=False):
+            return failure
         fatal = self.progress.fatal if len(left) < len(self._replicas) else ""
         if self._is_finished:
             return fatal
