@@ -30,7 +30,7 @@ from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.milestones import name_of
 from ftruntime.protocol.setting import Scope
 
-from ._early_ends import EarlyEnds, last_steps_before, recorded_up_to, trains_alike
+from ._early_ends import EarlyEnds, _lasting, last_steps_before, recorded_up_to, trains_alike
 from ._kept import MARKS_FINISH, adopt_run, early_ends_in, early_file, keep_file, protect
 from .catalogue import (
     NAME,
@@ -42,7 +42,6 @@ from .catalogue import (
     step_in,
 )
 from .deadline import request
-from .inventory import _PASSING_VARIABLE
 from .jobs import _has_given_up_steps
 from .notes import read_note
 from .phase_ends import EARLIER, STOPPED, earlier_ends, own_end
@@ -211,10 +210,6 @@ def _has_same_settings(one: Run, other: Run) -> bool:
         or differing(ours.constants, theirs.constants)
         or differing(_lasting(ours.variables), theirs.variables)
     )
-
-
-def _lasting(variables: Mapping[str, str]) -> dict[str, str]:
-    return {name: digest for name, digest in variables.items() if not _PASSING_VARIABLE.search(name)}
 
 
 def _rotate(folder: Path, run: Run, oldest: Step, bases: Collection[str], reason: str) -> bool:

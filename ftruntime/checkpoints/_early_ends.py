@@ -1,8 +1,10 @@
 """Bounds the checkpoints at which a script has ended its job early, by ``job.stop()``, ``break`` or an exit.
 
 Such an *early end* may be a finished model, or only a pause before a time limit. So the job keeps its newest
-``checkpoints_kept`` of them beside its ordinary checkpoints, and for ever one from which other training has
-begun (README.md). All functions raise OSError, BadCheckpoint and ConfigError.
+``checkpoints_kept`` of them beside its ordinary checkpoints, each after which an argument has changed, and
+for ever one from which other training has begun (README.md).
+
+All functions raise OSError, BadCheckpoint and ConfigError.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from ftruntime.protocol.ids import Step
 
 from ._kept import early_ends_in, early_file, keep_file, protect
 from .catalogue import is_valid, recorded, step_in
+from .inventory import _PASSING_VARIABLE
 from .jobs import job_note, other_ids
 from .notes import read_note, write_note
 from .phase_ends import earlier_ends, own_end
@@ -53,12 +56,17 @@ class EarlyEnds:
         self.paths = sorted((path for path in ends if path.name not in bases and _may_go(path)), key=step_in)
 
     def rotate(self, listed: Collection[str]) -> None:
-        """Delete all but the newest ``checkpoints_kept``, except those that the head has ``listed``."""
+        """Delete all but the newest ``checkpoints_kept``, except those that the head has ``listed``.
+
+        The last one with the same arguments stays too, unless the disk is full: a deadline is an argument.
+        """
         if self.paths and step_in(self.paths[-1]) == self._last_steps[self._folder]:
             self._note_inputs(self.paths[-1])
         self._keep_before_lasting_change()
         kept = self._run.config.checkpoints_kept
-        if not (older := [path for path in self.paths[:-kept] if path.name not in listed]):
+        pairs = zip(self.paths[:-kept], self.paths[1:], strict=False)
+        repeated = (path for path, later in pairs if not differing(_inputs_of(path), _inputs_of(later)))
+        if not (older := [path for path in repeated if path.name not in listed]):
             return
         saved = recorded_up_to(self._last_steps)
         for path in older:
@@ -71,7 +79,7 @@ class EarlyEnds:
         inputs = {str(place): word for place, word in enumerate([str(len(words)), *words])}
         with suppress(OSError):  # a full disk must not prevent the deletions
             if not _inputs_of(end):
-                write_note(early_file(end), inputs | program.variables)
+                write_note(early_file(end), inputs | _lasting(program.variables))
 
     def _keep_before_lasting_change(self) -> None:
         """Keep an end for ever if an argument has changed after it, and then held for two ends. That may be
@@ -123,6 +131,10 @@ def _inputs_of(end: Path) -> dict[str, str]:
         return read_note(early_file(end), dict[str, str]) or {}
     except ConfigError:  # the mark is still empty
         return {}
+
+
+def _lasting(variables: Mapping[str, str]) -> dict[str, str]:
+    return {name: digest for name, digest in variables.items() if not _PASSING_VARIABLE.search(name)}
 
 
 def _may_go(path: Path) -> bool:

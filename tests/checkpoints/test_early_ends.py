@@ -110,14 +110,13 @@ def test_launches_and_pods_keep_the_end_from_which_other_settings_began(start, t
     assert steps() == [2, 8, 10], job.output
 
 
-def test_an_argument_that_lasts_keeps_the_end_before_it_and_a_deadline_keeps_none(start, tmp_path):
+def test_the_last_end_of_each_argument_stays(start, tmp_path):
     with Processes(tmp_path) as job:
-        for end in (2, 4, 6, 8, 10):
-            Path("given").write_text(json.dumps({"end": end, "kept": 3}))
-            arguments = f"--deadline={end}", "--kl-weight", "0.5" if end > 4 else "0.1"
-            job.fthsdp("launch", "--replicas=1", "--checkpoints=place", "--", "train.py", *arguments)
+        for end, weight in ((2, 1), (4, 1), (6, 2), (8, 2), (10, 3), (12, 4)):
+            Path("given").write_text(json.dumps({"end": end, "kept": 1}))
+            job.fthsdp("launch", "--replicas=1", "--checkpoints=place", "--", "train.py", f"--kl={weight}")
             assert job.statuses() == [0], job.output
-    assert steps() == [4, 6, 8, 10], job.output
+    assert steps() == [4, 8, 10, 12], job.output
 
 
 @pytest.mark.parametrize("tied", [("unsaved", "saved"), ("saved", "unsaved")])

@@ -121,8 +121,9 @@ class EtcdBackend:
         old revision etcd decodes all later ones, of all keys, under the lock that writes need.
 
         This misses deletions, which mean nothing for endpoints. A lease ends by one."""
-        later = {"min_mod_revision": self._revision + 1, "keys_only": True, "serializable": True}
-        if not (found := self._watching.range(*self._range, **later)).kvs:
+        first = self._revision + 1
+        found = self._watching.range(*self._range, min_mod_revision=first, keys_only=True, serializable=True)
+        if not found.kvs:
             self._delivered(found.header.revision, ())
 
     def _news(self) -> Iterator[Changed | RankEndpoints]:
