@@ -157,6 +157,23 @@ def test_an_edited_script_is_read_by_the_same_warm_process_and_an_edited_library
     assert seen["value"] == -22 and seen["imported_by"] != first and not psutil.pid_exists(first)
 
 
+@pytest.mark.parametrize(
+    ("lines", "value", "is_preloaded"),
+    [
+        ("set('SLOW_MODE')\nimport slow", "set", False),
+        ("import slow\nset('SLOW_MODE')", None, True),
+        ("set('UNRELATED')\nimport slow", None, True),
+    ],
+)
+def test_a_library_sees_a_variable_that_the_source_does_not_show(host, lines, value, is_preloaded):
+    host.library.write_text(LIBRARY.format("os.environ.get('SLOW_MODE')"))
+    hidden = "import os\nset = lambda name: getattr(os, 'environ').__setitem__(name, 'set')\n"
+    host.script.write_text(hidden + lines + SCRIPT)
+    process, seen = host.run()
+    assert isinstance(process, Forked) and (seen["imported_by"] != process.pid) == is_preloaded
+    assert (seen["value"], seen["rank"], seen["argv"]) == (value, "3", host.command)
+
+
 def test_a_warm_process_that_was_killed_is_replaced(host):
     psutil.Process(first := host.run()[1]["imported_by"]).kill()
     process, seen = host.run()

@@ -22,9 +22,10 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ftruntime.launch.hook import call_hook
+from ftruntime.launch.hook import HOOK, call_hook
 from ftruntime.launched_rank import prepare_rank, script_ended
 
+from ._stale_imports import watch_imports
 from .forks import serve_forks
 from .program import home_of, library_of, run_main
 from .warm_generators import noting_generators
@@ -74,9 +75,10 @@ def main() -> None:
         sys.path[0] = str(home)
     sys.argv[:] = command[command[0] == "-m" :]  # a library may read them when it is imported
     gc.disable()  # imports leave little garbage, and collections take a third of their time
+    read: dict[str, set[str]] = {}
     with noting_generators():
         call_hook("prepare")
-        refusal = _import(statements, variables)
+        refusal = _import(statements, variables, read)
     if refusal is not None:
         connection.send(refusal)
         os._exit(0)
@@ -95,8 +97,11 @@ def main() -> None:
     os.environ.update(environment)
     _show_in_proc(shown, environment)
     importlib.invalidate_caches()
+    at_start = dict(os.environ)
     prepare_rank(is_fork=True)
     call_hook("enter", True)
+    if not os.environ.get(HOOK):  # a dry run injects its faults only into forks
+        watch_imports(read, shown, at_start)
     try:
         run_main(shown[1 + (shown[1] == "-u") :])  # ``command``, perhaps with the arguments of --resume
     except BaseException as error:
@@ -105,14 +110,15 @@ def main() -> None:
     script_ended(None)
 
 
-def _import(statements: list[str], variables: frozenset[str]) -> Refusal | None:
+def _import(statements: list[str], variables: frozenset[str], reads: dict[str, set[str]]) -> Refusal | None:
+    """Run ``statements``, and note in ``reads`` which variables each has read."""
     checks_by_nvml = NVML_CHECK in os.environ
     os.environ.setdefault(NVML_CHECK, "1")
     for statement in statements:
         known = set(sys.modules)
         with variables_read() as read, contextlib.suppress(Exception):  # a rank will report the error
             exec(statement, {})
-        library = library_of(statement)
+        library, reads[statement] = library_of(statement), read
         if reason := _obstacle(read) or _failure_of(library):
             return Refusal(library, reason, statement)
         # Only the variables of what it loads count, since some libraries look through the whole environment.
