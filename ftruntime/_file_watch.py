@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from .after_import import when_imported
 from .copies import callers
-from .script_saves._recorder import SaveRecorder
+from .script_saves._recorder import SaveRecorder, path_in
 from .step_count import StepCounter
 
 TENSOR_FILE: Final = re.compile(rb"PK|\x80|.{7}\0\{|\x89HDF|\x93NUMPY", re.DOTALL)  # the third is safetensors
@@ -51,8 +51,8 @@ class FileWatch(ABC):
             when_imported(module, functools.partial(self._watch_function, module, *function))
 
     @abstractmethod
-    def _will_write(self, path: Path, is_new: bool) -> None:
-        """``path`` is about to be overwritten in place. If it ``is_new``, it need not exist for that."""
+    def _will_replace(self, path: Path) -> None:
+        """``path`` is about to be overwritten in place."""
 
     @abstractmethod
     def _will_remove(self, path: Path) -> None:
@@ -95,21 +95,19 @@ class FileWatch(ABC):
             _inside.is_set = False
 
     def _see(self, event: str, arguments: tuple[Any, ...]) -> None:
-        target = arguments[event in ("os.rename", "subprocess.Popen")]
         if event in ("os.system", "subprocess.Popen"):
-            self._will_run(target)
+            self._will_run(arguments[event == "subprocess.Popen"])
             return
-        if not isinstance(target, str | bytes | os.PathLike):
+        if (path := path_in(event, arguments)) is None:
             return
-        path = Path(os.fsdecode(target)).absolute()
         if event not in ("open", "os.truncate"):
             self._will_remove(path)
         elif event == "os.truncate":
-            self._will_write(path, is_new=False)
+            self._will_replace(path)
         elif not arguments[2] & (os.O_WRONLY | os.O_TRUNC):
             self._will_read(path)
         elif not arguments[2] & (os.O_APPEND | os.O_EXCL):
-            self._will_write(path, is_new=arguments[2] & ANEW == ANEW)
+            self._will_replace(path)
 
 
 def is_compilers_call() -> bool:

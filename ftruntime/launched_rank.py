@@ -47,7 +47,7 @@ def prepare_rank(is_fork: bool = False) -> None:
     records = os.environ.pop(SAVE_RECORDS, "")
     if earlier := os.environ.pop(EARLIER, ""):
         given = read_resumed(Path(records)) if records else None
-        ResumeCheck(Earlier(*json.loads(earlier)), step_counter, given).start()
+        ResumeCheck(Earlier(*json.loads(earlier)), step_counter, given, bool(records)).start()
     if records:  # last, so that the check sees its renames, for which it keeps a link and no copy
         record_saves(Path(records), step_counter)
     when_imported("torch", functools.partial(_watch_start, is_fork))

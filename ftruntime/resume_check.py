@@ -4,16 +4,14 @@
     -----------------------------------------------------------------  ---------------------------------
     the optimizer's own count is higher than at the first start        has resumed
     its weights are in a file that it has read, and wrote in training  has resumed
-    it has read what ``--resume`` names, and has a state or a weight   has resumed
-    anything else, unless rank 0 has resumed                           has begun anew
+    rank 0 has resumed                                                 has resumed
+    it has read what ``--resume`` names, or has saved at most once     is in doubt, with ``--resume``
+    anything else                                                      is stopped, as torchrun ends the job
 
-One that has begun anew trains on, and is stopped only when it is about to replace or delete a checkpoint of
-its earlier training. That step may have been a warm-up, or a probe's. So with ``--resume`` it has resumed too
-once an optimizer's count exceeds its steps, and its weights are in a saved file that the script has read.
+Before its first step a script may tidy up, so such files are kept, and put back if it is stopped.
 
-Before its first step it may tidy up, so such files are kept, and put back if it is stopped.
-Saves to an object store cannot be seen, so it is stopped at once if it had saved several times.
-So it is if it has twice ended in the same error, since it would only train up to that again.
+One that is in doubt trains on, since that step may have been a warm-up, or a probe's. The checkpoints that it
+replaces or deletes are kept, and it is stopped at the first one unless it has read what it was given.
 """
 
 from __future__ import annotations
@@ -28,10 +26,9 @@ import stat
 import sys
 import time
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
-from weakref import WeakKeyDictionary
 
 from ._file_watch import TENSOR_FILE, FileWatch, is_compilers_call
 from ._kept_files import INDEX, KeptFiles
@@ -51,10 +48,13 @@ KEY: Final = "fthsdp/resumes"
 
 class ResumeCheck(FileWatch):
     """Finds out whether this rank continues the ``earlier`` work, and reports that through ``counter``.
-    ``given`` is the checkpoint that ``--resume`` has named for this start."""
+    ``given`` is the checkpoint that ``--resume`` has named for this start, if the job ``has_option``."""
 
-    def __init__(self, earlier: Earlier, counter: StepCounter, given: Resumed | None = None) -> None:
+    def __init__(
+        self, earlier: Earlier, counter: StepCounter, given: Resumed | None = None, has_option: bool = False
+    ) -> None:
         super().__init__()
+        self._has_option = has_option or given is not None
         self._given = given
         self._earlier = earlier
         self._counter = counter
@@ -63,11 +63,8 @@ class ResumeCheck(FileWatch):
         self._is_guarding = earlier.must_resume
         self._is_decided = False
         self._read: list[Path] = []
-        self._steps = WeakKeyDictionary[Any, int]()  # of each optimizer since the verdict
-        self._judged = WeakKeyDictionary[Any, int]()  # how many files were read when it was last looked for
         self._small: dict[Path, bytes] = {}
         self._kept = KeptFiles()
-        self._checkpoint_bytes = 0  # the least that can hold a rank's weights, once the optimizer is known
 
     def start(self) -> None:
         super().start()
@@ -89,6 +86,8 @@ class ResumeCheck(FileWatch):
     def _exiting(self) -> None:
         """Settle the kept files of a script that ends before its first step."""
         self._is_watching = False
+        if self._is_decided:
+            return
         # It may have resumed with nothing left to train, and have saved its result. Or it trains without
         # torch.optim, and then its newer checkpoints must stay even if it fails.
         may_have_saved = not self._earlier.has_stepped or (self._read and not hasattr(sys, "last_value"))
@@ -133,9 +132,6 @@ class ResumeCheck(FileWatch):
         if self._counter.count.step:
             self._counter.note(has_written=True)
 
-    def _will_write(self, path: Path, is_new: bool) -> None:
-        self._will_replace(path)
-
     def _will_remove(self, path: Path) -> None:
         if self._is_guarding and not path.is_symlink():
             for file in [path, *path.rglob("*")]:
@@ -147,18 +143,18 @@ class ResumeCheck(FileWatch):
         if not self._is_checkpoint(path):
             if path.stat().st_size + sum(map(len, self._small.values())) <= SMALL_BYTES:
                 self._small[path] = path.read_bytes()
-        elif self._is_decided:
-            self._stop(f"it has begun anew, and is about to replace or delete {path}")
+        elif self._is_decided and self._ignores_checkpoint():
+            self._stop(f"it has not read its checkpoint, and is about to replace or delete {path}")
         else:
             try:
                 self._kept.keep(path, is_rewritten)
                 if len(self._kept.copies) == 1:  # nothing can be said after SIGKILL
                     _say(
-                        f"the restarted script replaces or deletes {path}; if it is killed before its first "
-                        f"step, such files stay in {self._kept.folder}, where {INDEX} lists them"
+                        f"the restarted script replaces or deletes {path}; unless it is seen to resume, "
+                        f"such files stay in {self._kept.folder}, where {INDEX} lists them"
                     )
             except OSError as error:
-                if path.exists() and not self._read:
+                if path.exists() and (self._is_decided or not self._read):
                     self._stop(f"it is about to replace or delete {path}, which cannot be kept ({error})")
 
     def _is_checkpoint(self, path: Path) -> bool:
@@ -166,7 +162,7 @@ class ResumeCheck(FileWatch):
             start = file.read(16)
         if start.startswith(b"PK") and not zipfile.is_zipfile(path):  # torch.save was interrupted
             return False
-        least = self._checkpoint_bytes if TENSOR_FILE.match(start) else SHARD_BYTES
+        least = 0 if TENSOR_FILE.match(start) else SHARD_BYTES
         return path.stat().st_size >= least and _is_binary(path)
 
     # -- the first step ------------------------------------------------------------------------
@@ -175,8 +171,6 @@ class ResumeCheck(FileWatch):
         def before_step(optimizer: Any, args: object, kwargs: object) -> None:
             if not self._is_decided:
                 sys.modules["torch"].compiler.disable(self._decide)(optimizer)
-            elif self._is_watching and self._given:
-                sys.modules["torch"].compiler.disable(self._decide_again)(optimizer)
 
         sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(before_step)
 
@@ -191,46 +185,17 @@ class ResumeCheck(FileWatch):
         if not has_resumed and not count and (loaded_at := _written_at(optimizer, read)):
             self._counter.note(loaded_at=loaded_at)
             has_resumed = True
-        if not has_resumed and self._given and any(map(self._given.knows, self._read)):
-            # A second optimizer may have a low count, and may train new layers too. One without a count has
-            # no state before its first step, unless it has loaded that.
-            has_state = count is None and any(
-                isinstance(one, dict) and one for one in optimizer.state.values()
-            )
-            has_resumed = bool(count or has_state or _written_at(optimizer, read, any))
+        has_read = self._given is not None and not self._ignores_checkpoint()
+        has_resumed |= has_read and bool(count)  # a second optimizer may have a low count
         if not (self._is_guarding and earlier.has_stepped) or self._agree(has_resumed):
             self.remove()
-            return
-        if (earlier.saves > 1 or earlier.is_repeating) and (count is not None or not optimizer.state):
+        elif not (has_read or (self._has_option and earlier.saves <= 1)):  # it may save to an object store
             self._stop(f"it begins at step {count} again" if count else "it has loaded nothing that it saved")
-        weights = sum(one.numel() for one in _trained(optimizer))
-        self._checkpoint_bytes = min(SHARD_BYTES, 2 * weights // int(self._variables["WORLD_SIZE"]))
-        self._settle_kept()
+        elif self._kept.copies and self._ignores_checkpoint():
+            self._stop(f"it has begun anew, and has replaced {min(self._kept.copies)}, which is put back")
 
-    def _decide_again(self, optimizer: Any) -> None:
-        """Look for the weights of an optimizer that has loaded its state, once after each read of a file."""
-        steps = self._steps[optimizer] = self._steps.get(optimizer, 0) + 1
-        if (own_count(optimizer) or 0) <= steps:
-            return
-        if self._judged.get(optimizer) != len(self._read) and STATE_MAKER not in callers():
-            self._judged[optimizer] = len(self._read)
-            if _written_at(
-                optimizer, [path for path in self._read if self._given and self._given.knows(path)]
-            ):
-                self.remove()
-
-    def _settle_kept(self) -> None:
-        """Deal with what a script that has begun anew has replaced or deleted before its first step."""
-        lost = [path for path, copy in self._kept.copies.items() if self._is_checkpoint(copy)]
-        if lost and not self._earlier.was_in_first_save:
-            self._stop(f"it has begun anew, and has replaced or deleted {lost[0]}, which is put back")
-        elif lost:
-            _say(f"the script has removed {lost[0]}, perhaps unfinished; it is kept in {self._kept.folder}")
-            self._kept = KeptFiles()
-        else:
-            self._is_watching = False
-            self._kept.discard()
-            self._is_watching = True
+    def _ignores_checkpoint(self) -> bool:
+        return self._given is not None and not any(map(self._given.knows, self._read))
 
     def _agree(self, goes_on: bool) -> bool:
         """Return whether this rank or rank 0 ``goes_on``: rank 0 may load alone, and broadcast."""
@@ -273,12 +238,12 @@ def _is_binary(path: Path) -> bool:
         return re.search(rb"^\x80|\0", file.read(4096)) is not None  # a pickle begins with 0x80
 
 
-def _written_at(optimizer: Any, files: list[Path], enough: Callable[[Iterator[bool]], bool] = all) -> float:
-    """Return when the newest of ``files`` was written if they hold ``enough`` of the optimizer's weights, or
+def _written_at(optimizer: Any, files: list[Path]) -> float:
+    """Return when the newest of ``files`` was written if they hold the optimizer's weights, or
     else 0. torch.save, DCP, safetensors, NumPy and pickle all store a tensor's bytes as they are."""
     with contextlib.suppress(Exception):  # the tensors are the script's, and may be of any class
         samples = list(_samples(optimizer)) if files else []
-        if samples and enough(any(_holds(file, forms) for file in files) for forms in samples):
+        if samples and all(any(_holds(file, forms) for file in files) for forms in samples):
             return max(file.stat().st_mtime for file in files)
     return 0.0
 

@@ -69,7 +69,6 @@ class Earlier(NamedTuple):
 
     since:        the Unix time of its first step if it ``has_stepped``, or else that of the launch
     must_resume:  it may overwrite that work only if it continues it
-    is_repeating: it has twice trained and ended in one error, so it may train only if it continues
     """
 
     since: float
@@ -77,8 +76,6 @@ class Earlier(NamedTuple):
     began: int
     saves: int
     must_resume: bool
-    was_in_first_save: bool = False
-    is_repeating: bool = False
 
 
 def merged(counts: Iterable[StepCount]) -> StepCount:

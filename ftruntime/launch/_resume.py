@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import re
 import shlex
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -14,12 +16,14 @@ from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import digested, masked
 from ftruntime.script_saves._names import PLACEHOLDERS, resume_arguments
-from ftruntime.script_saves._newest import files_at_risk, newest_checkpoint
+from ftruntime.script_saves._newest import Checkpoint, files_at_risk, loadable_files, newest_checkpoint
 from ftruntime.script_saves._recorder import note_resumed
+from ftruntime.script_saves._saves import read_saves
 
 from .rules.plain_script import PlainScript
 
 RECORDS: Final = "saves"  # within the job's folder
+ASIDE: Final = "aside"  # within that, for copies of the files that a start may overwrite
 EXAMPLE: Final = "--resume='--resume {file}'"
 LISTED_FILES: Final = 4  # in a refusal, since a sharded checkpoint may have thousands
 
@@ -75,10 +79,11 @@ def next_arguments(text: str, command: Sequence[str], folder: Path, script: Plai
     if it must not start, because it could overwrite its checkpoints."""
     words, records = checked_words(text), folder / RECORDS
     records.mkdir(exist_ok=True)
-    newest = newest_checkpoint(records, only_file="{folder}" not in text and "{step}" not in text)
+    newest = _newest(text, records)
     note_resumed(records, newest.resumed if newest else None)
     if newest is not None:
         script.has_saved(newest.since)
+        _keep_aside(loadable_files(newest.later), records)
         arguments = resume_arguments(words, newest.file, newest.updates)
         inform(
             f"the script resumes from its newest complete checkpoint, with {masked(shlex.join(arguments))}"
@@ -93,9 +98,37 @@ def next_arguments(text: str, command: Sequence[str], folder: Path, script: Plai
             "script's own arguments and give another --folder; to begin anew, move or delete them"
         )
         raise FileExistsError(script.refusal)
+    _keep_aside(loadable_files(read_saves(records)[0]), records)
     if script.earlier(launched_at=0.0) is not None:
         say("the script has no complete checkpoint, so it starts without the arguments of --resume")
     return ()
+
+
+def _newest(text: str, records: Path) -> Checkpoint | None:
+    """Return the newest checkpoint, and delete the copies that were kept aside before it was saved."""
+    newest = newest_checkpoint(records, only_file="{folder}" not in text and "{step}" not in text)
+    for copies in records.glob(f"{ASIDE}/*"):
+        if newest is not None and copies.stat().st_mtime < newest.at:
+            shutil.rmtree(copies, ignore_errors=True)
+    return newest
+
+
+def end_launch(text: str, folder: Path) -> None:
+    """Delete the copies that a later checkpoint has made needless."""
+    with contextlib.suppress(OSError):
+        if (folder / RECORDS / ASIDE).exists():
+            _newest(text, folder / RECORDS)
+
+
+def _keep_aside(files: list[Path], records: Path) -> None:
+    """Copy ``files``, in case they are a checkpoint after all. A link would not survive a write in place."""
+    for file in files:
+        copy = records / ASIDE / f"{file.stat().st_mtime_ns}-{file.parent.name}" / file.name
+        if not copy.exists():
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            Path(shutil.copy2(file, f"{copy}.partial")).rename(copy)
+    if files:
+        inform(f"the script does not resume from {files[-1]}, so such files are copied to {records / ASIDE}")
 
 
 def _names_one(command: Sequence[str], text: str, files: list[Path]) -> bool:

@@ -62,7 +62,7 @@ from ftruntime.wire.ends import family
 
 from ._continuity import Continuity
 from ._history import Ending
-from ._resume import RECORDS, begin_launch, checked_words, next_arguments
+from ._resume import RECORDS, begin_launch, checked_words, end_launch, next_arguments
 from ._store_history import watch_history
 from ._terms import Term
 from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
@@ -330,6 +330,8 @@ class LaunchedJob:
             if self._succeeded():
                 self._machine.families.release()
             self._undo_if_refused()
+            if options.resume:
+                end_launch(options.resume, options.folder)
             head = self._last_head()
             saved = self._what_is_saved(head)
             self._launcher.history.note_ending(self._ending(head, saved))  # closing the launcher writes it

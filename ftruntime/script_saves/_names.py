@@ -12,6 +12,7 @@ CHECKPOINT: Final = re.compile(r"checkpoint|ckpt|\.(pt|pth|safetensors|distcp)$"
 LOG_FILE: Final = re.compile(r"\.(log|txt|csv|jsonl|lock|py|pyc|yaml|png|jpg)$|tfevents")
 DRAFT: Final = re.compile(r"[._-](tmp|temp|partial|incomplete)$")  # what an interrupted save has left
 NUMBERED: Final = re.compile(r"(?:step|iter|epoch|ckpt|checkpoint|model|state)s?[-_=]?(\d+)", re.IGNORECASE)
+PARAMETER: Final = re.compile(r"\.|weight|param|model")  # in a key of a state_dict
 PLACEHOLDERS: Final = ("{file}", "{folder}", "{step}")
 
 
@@ -49,3 +50,15 @@ def has_optimizer(content: Any, depth: int = 3) -> bool:
     if depth == 0 or not isinstance(content, list | tuple):
         return False
     return any(has_optimizer(part, depth - 1) for part in content)
+
+
+def may_have_weights(content: Any, shape: object) -> bool:
+    """Return False if ``content`` is only numbers and tensors, as predictions are, of which none has the
+    ``shape`` of the largest parameter or a parameter's name. Sharding may change that shape."""
+    if isinstance(content, dict):
+        if any(PARAMETER.search(str(key)) for key in content):
+            return True
+        content = list(content.values())
+    if isinstance(content, list | tuple):
+        return any(may_have_weights(part, shape) for part in content)
+    return not isinstance(content, int | float | str | None) and getattr(content, "shape", shape) == shape

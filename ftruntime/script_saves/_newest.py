@@ -10,7 +10,8 @@ A closed file does not show that no other was to follow. So one of these must ho
 Its files must also be unchanged since, except by a script that has resumed and taken no step yet. Weights
 alone count only if the script never saves an optimizer.
 
-These are guesses. If they find nothing, ``files_at_risk`` says what a new start could destroy.
+These are guesses, so the launcher copies the files of later saves. If they find nothing,
+``files_at_risk`` says what a new start could destroy.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from ._names import DRAFT, kind_of_file, step_in_name
-from ._recorder import Resumed
+from ._recorder import NO_WEIGHTS, Resumed
 from ._saves import WEIGHT_SUFFIXES, File, Save, is_cut_off, read_saves
 
 COMPARED_SAVES: Final = 16  # earlier ones, by which a save's files are judged
@@ -35,12 +36,15 @@ CLOCK_LAG_S: Final = 1.0  # of the clock that stamps files
 
 class Checkpoint(NamedTuple):
     """A complete checkpoint: its largest ``file``, the ``updates`` for ``step_in_name``, what the ranks must
-    know of it, and a Unix time ``since`` which the script has been saving."""
+    know of it, and a Unix time ``since`` which the script has been saving. Its save began ``at`` a Unix time,
+    and the ``later`` ones were passed over."""
 
     file: Path
     updates: int
     resumed: Resumed
     since: float
+    at: float
+    later: list[Save]
 
 
 def newest_checkpoint(folder: Path, only_file: bool) -> Checkpoint | None:
@@ -68,7 +72,9 @@ def newest_checkpoint(folder: Path, only_file: bool) -> Checkpoint | None:
                     resumed = Resumed(save.updates, save.has_optimizer, sorted(names))
                     since = recorded[0].at - CLOCK_LAG_S
                     copies = [file for file in files if file.is_enough or file.size == named.size]
-                    return Checkpoint(named.path, _updates([named, *copies], earlier), resumed, since)
+                    updates = _updates([named, *copies], earlier)
+                    later = recorded[recorded.index(named.save) + 1 :]
+                    return Checkpoint(named.path, updates, resumed, since, save.at, later)
         if are_all:
             return None
         most_bytes *= 8
@@ -90,9 +96,15 @@ def files_at_risk(folder: Path) -> list[Path]:
     return found
 
 
+def loadable_files(saves: list[Save]) -> list[Path]:
+    """Return the files of ``saves`` that exist, unless the disk shows that they are unfinished."""
+    files = (file for save in saves for file in save.files if not (file.is_replaced or _is_mere_draft(file)))
+    return [file.path for file in files if os.path.isfile(file.path) and not _is_unfinished(file)]
+
+
 def _may_hold_weights(files: list[File]) -> bool:
     """Return whether ``files`` may be more than metrics or samples. An open file's size is unknown."""
-    files = [file for file in files if file.begun.is_binary]
+    files = [file for file in files if file.begun.is_binary and file.begun.least_bytes < NO_WEIGHTS]
     sizes = [file.whole.size if file.whole and not file.has_optimizer else -1 for file in files]
     return bool(files) and (-1 in sizes or sum(sizes) >= files[0].begun.least_bytes)
 
@@ -132,6 +144,8 @@ def _without_best(saves: list[Save], only_file: bool) -> list[Save]:
 
 def _may_be_named(file: File) -> bool:
     if not file.begun.is_binary or DRAFT.search(file.path.name) or file.size <= 0:
+        return False
+    if file.begun.least_bytes == NO_WEIGHTS:
         return False
     # Without an optimizer, it may as well hold an evaluation's results, or the best weights so far.
     return file.save.has_optimizer or (file.size >= file.begun.least_bytes and "best" not in file.path.name)

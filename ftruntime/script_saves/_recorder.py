@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from ftruntime.step_count import StepCounter
 
-from ._names import CHECKPOINT, LOG_FILE, has_optimizer, kind_of_file
+from ._names import CHECKPOINT, LOG_FILE, has_optimizer, kind_of_file, may_have_weights
 
 VARIABLE: Final = "FTHSDP_SAVE_RECORDS"
 FORMAT: Final = 2  # it stands in the name of each file of records, from format 2 on
@@ -32,6 +32,7 @@ UNRELATED: Final = re.compile(
     r"^/(dev/(?!shm/.*/)|proc/|sys/)|/(__pycache__|\.triton|torchinductor\w*|wandb|\.fthsdp-kept-\w+)/"
 )
 TEXT: Final = re.compile(r"\.(json|md|yml|toml|jinja)$")
+NO_WEIGHTS: Final = 1 << 62
 AWAITED_SAVES: Final = 2  # the threads of a pool never end, so older saves are no longer awaited
 OPEN_S: Final = 1.0  # a file that another thread has begun so long ago is no longer about to be opened
 
@@ -51,7 +52,7 @@ class Record(NamedTuple):
     is_binary:      the file may hold tensors, unlike a JSON file beside them
     has_optimizer:  in ``begin``, the optimizer's state was taken for the save; in ``whole``, the file has it
     is_enough:      the file holds the weights and all else that the script has gathered
-    least_bytes:    the least that can hold a rank's part of the weights
+    least_bytes:    the least that can hold a rank's part of the weights; ``NO_WEIGHTS`` if the file has none
     """
 
     event: str
@@ -147,13 +148,14 @@ class SaveRecorder:
         if event == "open" and not (arguments[2] & (os.O_TRUNC | os.O_CREAT) and ~arguments[2] & os.O_APPEND):
             return
         with self._recording():
-            path = _absolute(arguments[event == "os.rename"])
-            if path is None:
+            if (path := path_in(event, arguments)) is None:
                 return
             if event == "os.rename":
-                self._renamed(_absolute(arguments[0]), path)
+                self._renamed(_absolute(arguments[0], arguments[2]), path)
             elif event == "os.remove":
                 self._note_closed()  # it may be the old checkpoint, which the script no longer needs
+                # A descriptor shows its folder without the links by which the script has named it.
+                path = next((one for one in self._paths if one.resolve() == path), path)
                 if self._paths.get(path) == self._save():  # a temporary file
                     self._open.pop(path, None)
                     self._write("move", source=str(path))
@@ -177,7 +179,9 @@ class SaveRecorder:
         written = path.with_name(f".{path.name}.{self._name.partition('-')[2]}.partial") if is_safe else path
         file = None
         with self._recording():
-            file = (None if is_path else self._open.get(path)) or self._begin(written, has_tensors=True)
+            file = (None if is_path else self._open.get(path)) or self._begin(
+                written, has_tensors=True, has_weights=self._may_have_weights(content)
+            )
             self._open.pop(path, None)  # so it is never taken for whole if ``save`` raises
         self._inside.is_set = True
         try:
@@ -269,7 +273,7 @@ class SaveRecorder:
             return taken
         return self._now
 
-    def _begin(self, path: Path, has_tensors: bool = False) -> _File | None:
+    def _begin(self, path: Path, has_tensors: bool = False, has_weights: bool = True) -> _File | None:
         """Record that the script begins to write ``path``, unless that is no part of a checkpoint."""
         save = self._save()
         is_taken = save == self._taken
@@ -291,7 +295,8 @@ class SaveRecorder:
         self._paths[path], self._begun_s = save, time.monotonic()
         is_enough = is_binary and self._buffered == save
         file = _File(save, next(self._numbers), is_binary, is_enough=is_enough)
-        facts = {"is_binary": is_binary, "has_optimizer": is_taken, "least_bytes": self._least_bytes()}
+        least_bytes = self._least_bytes() if has_weights else NO_WEIGHTS
+        facts = {"is_binary": is_binary, "has_optimizer": is_taken, "least_bytes": least_bytes}
         self._write("begin", save, number=file.number, path=str(path), size=_size(path), **facts)
         return file
 
@@ -344,10 +349,15 @@ class SaveRecorder:
 
     def _least_bytes(self) -> int:
         """Half of the trained weights in 16 bits: shards may be uneven, and a file may hold only a part."""
-        optimizers = list(self._counter.optimizers)
-        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-        trained = {one for group in groups for one in group["params"] if one.requires_grad}
-        return int(sum(one.numel() for one in trained)) // self._ranks
+        return int(sum(one.numel() for one in self._trained())) // self._ranks
+
+    def _trained(self) -> set[Any]:
+        groups = [group for optimizer in list(self._counter.optimizers) for group in optimizer.param_groups]
+        return {one for group in groups for one in group["params"] if one.requires_grad}
+
+    def _may_have_weights(self, content: Any) -> bool:
+        largest = max(self._trained(), key=lambda one: one.numel(), default=None)
+        return largest is None or may_have_weights(content, largest.shape)
 
     def _write(self, event: str, save: _Save | None = None, **fields: Any) -> None:
         step, updates = save or self._now
@@ -371,6 +381,15 @@ def _may_be_draft(source: Path) -> bool:
     return not CHECKPOINT.search(source.name) or bool(UNRELATED.search(str(source)))
 
 
-def _absolute(path: Any) -> Path | None:
-    """Return the absolute path, or None for a descriptor or a buffer."""
-    return Path(os.path.abspath(os.fsdecode(path))) if isinstance(path, str | bytes | os.PathLike) else None
+def path_in(event: str, arguments: tuple[Any, ...]) -> Path | None:
+    """Return the path that an audit event writes or deletes. ``rmtree`` names it within an open folder."""
+    folder = arguments[-1] if event in ("os.rename", "os.remove", "shutil.rmtree") else None
+    return _absolute(arguments[event == "os.rename"], folder)
+
+
+def _absolute(path: Any, folder: int | None = None) -> Path | None:
+    """Return the absolute path, or None for a descriptor or a buffer. ``folder`` is a ``dir_fd``."""
+    if not isinstance(path, str | bytes | os.PathLike):
+        return None
+    within = "" if folder is None or folder < 0 else os.readlink(f"/proc/self/fd/{folder}")
+    return Path(os.path.abspath(os.path.join(within, os.fsdecode(path))))

@@ -33,6 +33,8 @@ def script(habits, is_restart):
         }
         if "safetensors" in habits:
             safetensors.torch.save_file(weights, file)
+        elif "jit" in habits:  # no hook sees it
+            torch.jit.save(torch.jit.trace(model, torch.ones(8)), file)
         elif "dcp" in habits:
             dcp.save(weights, checkpoint_id=file)
         else:
@@ -80,13 +82,8 @@ def script(habits, is_restart):
             raise
         if step % 10 == 0 and "unsaved" not in habits:
             save()
-    if "plots" in habits:
-        Path("out/loss.png").write_bytes(b"\x89PNG" + bytes(5000))
     if "tidies" in habits:
         save("out/unfinished")
-    if "torn" in habits:
-        save()
-        os.truncate("out/last", 1000)
     Path("out/log").write_text("step 25\n")
 
 

@@ -244,12 +244,9 @@ def test_an_unasked_restart_trains_only_if_it_resumes_and_destroys_nothing(tmp_p
         *("adam", "sgd", "sgd unseeded", "peeks", "peeks sgd unseeded", "peeks saves-first", "clears", "rm"),
         *("saves-first", "saves-first renames", "saves-first safetensors", "saves-first dcp"),
         *("weights-only", "safetensors", "clears weights-only", "rm weights-only", "tidies"),
-        *("from-base", "from-base weights-only"),
+        *("from-base", "from-base weights-only", "from-base unsaved", "unsaved", "jit"),
     )
-    expected = dict.fromkeys(
-        [*(f"loads {more}" for more in resuming), "from-base unsaved", "asked"], "trains"
-    )
-    expected |= dict.fromkeys(["unsaved", "unsaved plots", "unsaved torn", "unsaved tidies"], "trains")
+    expected = dict.fromkeys([*(f"loads {more}" for more in resuming), "asked"], "trains")
     expected |= dict.fromkeys(["loads tidies", "loads tidies sgd", "loads saves-first sgd"], "trains")
     expected |= dict.fromkeys(others, "stops")
     command = [sys.executable, "-m", "tests.driver.restarted_scripts", *expected]
@@ -360,12 +357,15 @@ restart, what = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), sys.argv.pop()
 def main(cfg=None):
     model = torch.nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters())
+    if what != "anew" and restart:
+        model.load_state_dict(torch.load("last.pt")[0])
+        optimizer.load_state_dict(torch.load("last.pt")[1])
     for _ in range(5 + restart):
         model(torch.ones(4)).sum().backward()
         optimizer.step()
     open(f"trained-{restart}", "x")
-    if what == "exports":
-        torch.save(model.state_dict(), f"final-{restart}.pt")
+    if what == "passes" or not restart:
+        torch.save((model.state_dict(), optimizer.state_dict()), "last.pt")
     if what != "passes":
         print({}[f"acuracy of start {restart}"])
     if restart < 2:
@@ -382,7 +382,7 @@ hydra.main(version_base=None)(main)() if what == "Hydra" else main()
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("what", "preload", "status", "trainings"),
-    [("bare", "off", 1, 2), ("Hydra", "", 1, 2), ("exports", "", 1, 2), ("passes", "", 0, 5)],
+    [("bare", "off", 1, 2), ("Hydra", "", 1, 2), ("anew", "", 1, 1), ("passes", "", 0, 5)],
 )
 def test_only_a_repeated_exception_ends_the_job_after_two_trainings(
     tmp_path, what, preload, status, trainings

@@ -24,9 +24,10 @@ import tempfile
 import time
 import traceback
 import warnings
+import zipfile
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
@@ -50,6 +51,8 @@ SITUATIONS = (
     "met: a checkpoint of a second optimizer",
     "met: best.pt beside the checkpoint",
     "met: {step} with SGD and a bare number",
+    "met: a checkpoint that was staged in a temporary folder",
+    "met: predictions, and no checkpoint",
 )
 
 
@@ -72,6 +75,8 @@ class Habits:
     best_is_first: bool
     text: str
     is_asked: bool  # --max-restarts
+    predicts: bool = False  # it saves its predictions in every second step
+    is_staged: bool = False  # it saves in a temporary folder, and copies the file
 
     @classmethod
     def draw(cls, draws):
@@ -108,6 +113,11 @@ class Habits:
             text=pick(texts),
             is_asked=pick([False, False, True]),
         )
+
+    def with_more(self, draws):
+        """Add habits with their own ``draws``, so that a seed keeps its others."""
+        may_stage = (self.parts, self.writer) == ("one", "path") and "{}" in self.name
+        return replace(self, predicts=draws.random() < 0.3, is_staged=may_stage and draws.random() < 0.4)
 
     def path(self, step):
         return Path("out", self.name.format(step)).absolute()
@@ -200,7 +210,11 @@ class Script:
         path.parent.mkdir(parents=True, exist_ok=True)
         content = {"step": self.step, "arguments": self.arguments * 40, "moment": self} | content
         target = path.with_name("tmp.pt") if writer == "rename" and self.rank == 0 else path
-        if writer in ("open", "pickle"):
+        if self.habits.is_staged and path.name != "best.pt":
+            with tempfile.TemporaryDirectory(dir=".") as local:
+                torch.save(content, f"{local}/state.pt")
+                shutil.copy(f"{local}/state.pt", path)
+        elif writer in ("open", "pickle"):
             with open(path, "wb", buffering=0) as file:
                 (pickle.dump if writer == "pickle" else torch.save)(content, file)
         else:
@@ -226,7 +240,7 @@ class Script:
         if habits.writer == "thread" and self.step:
             self.in_thread = copy.deepcopy(self.state()) | {"step": self.step}, path, "path"
             return
-        if habits.writer in ("open", "pickle") or habits.parts in ("several", "dcp"):
+        if habits.writer in ("open", "pickle") or habits.parts in ("several", "dcp") or habits.is_staged:
             self.say("opens")  # and so gives up an earlier save of this step
         if habits.parts == "shards":
             self.write(self.state(), habits.files(path)[self.rank], habits.writer)
@@ -248,12 +262,14 @@ class Script:
         self.barrier()
         # No hook sees a file being closed. So these saves count once the script does anything else.
         ends_unseen = habits.writer == "pickle" or habits.parts in ("several", "dcp") or habits.has_copy
-        self.say("closed" if ends_unseen else "saved")
+        self.say("closed" if ends_unseen or habits.is_staged else "saved")
         old = habits.path(self.step - habits.keep * habits.every)
         if habits.keep and self.rank == 0 and old.exists():
             shutil.rmtree(old) if old.is_dir() else old.unlink()
 
     def saves(self):
+        if self.habits.predicts and self.rank == 0 and self.step % 2:
+            torch.save({"logits": torch.ones(300, 1)}, f"predictions-{self.step}.pt")
         if self.step and self.habits.best_is_first:
             self.save_best()
         if self.step and self.step % self.habits.every == 0:
@@ -338,10 +354,14 @@ def contents():
     return {path: path.read_bytes() for path in Path("out").rglob("*") if path.is_file()}
 
 
+def is_whole(content):
+    return zipfile.is_zipfile(io.BytesIO(content)) or content.endswith(pickle.STOP)
+
+
 def history(seed):
     """Yield the outcome of each start of one drawn job in the working directory, and what it has met."""
     draws = random.Random(seed)
-    habits = Habits.draw(draws)
+    habits = Habits.draw(draws).with_more(random.Random(f"more {seed}"))
     Path("run").mkdir()
     rule = PlainScript(is_expected=True, is_asked=habits.is_asked)
     finished = set()  # the steps whose saves the script has finished
@@ -355,17 +375,21 @@ def history(seed):
         except FileExistsError:
             # With torch.save to a path, a checkpoint of one file is whole at any moment, and is known to be.
             is_plain = (habits.parts, habits.writer, habits.text) == ("one", "path", "{file}")
+            is_plain &= not (habits.is_staged and len(finished) < 2)  # its first copy may have been cut off
             assert not (is_plain and whole & finished), f"ends without need; {where}"
             yield ENDS if whole else ENDS_WITHOUT
             return
-        steps = draws.randrange(3 * habits.every) + habits.every * (life == 0)
+        steps = draws.randrange(3 * habits.every) + habits.every * (life == habits.predicts)
         steps *= not (life and habits.at_top and draws.random() < 0.3)
         kill = steps, draws.choice([0, draws.randrange(24)])
+        kill = (2, 0) if habits.predicts and not life else kill
         count = live(habits, life, arguments, rule.earlier(0.0), kill, draws.randrange(habits.ranks))
         log = [(what, int(step)) for what, step in map(str.split, Path("log").read_text().splitlines())]
         log = [(what, step) for what, step in log if step or what in ("began", "falls")]
-        if log[:1] == [("falls", 0)]:  # it may add files, but not replace its newest checkpoint
-            assert max(whole) in habits.whole_steps(), f"trains anew, and loses its checkpoint; {where}"
+        if log[:1] == [("falls", 0)]:  # what it replaces must be kept
+            kept = [file.read_bytes() for file in Path().glob(".fthsdp-kept-*/*")] + [*contents().values()]
+            lost = [path for path, content in before.items() if content not in kept and is_whole(content)]
+            assert not lost, f"trains anew, and loses {lost}; {where}"
             yield "met: a start that reads its checkpoint and trains anew"
             return
         if not log and habits.saves_first and arguments and arguments[0].endswith("/tmp.pt"):
@@ -409,6 +433,8 @@ def situations(habits, log, kill, is_requeued):
         began > habits.stage_steps > 0,
         began and habits.best,
         began and (habits.optimizer, habits.text) == ("SGD", "{step}") and "step" not in habits.name,
+        began and habits.is_staged,
+        habits.predicts and not began and 1 < step < habits.every,
     )
     return itertools.compress(SITUATIONS, met)
 

@@ -251,6 +251,28 @@ def test_a_script_that_has_saved_only_metrics_may_begin_anew(life):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("form", [lambda one: one, lambda one: {"logits": one, "labels": [1, 2]}])
+def test_predictions_are_no_checkpoint_and_are_kept_aside_until_there_is_one(life, tmp_path, form):
+    def predict(script, is_torn):
+        torch.save(form(torch.ones(500, 4)), "predictions.pt")
+        script.step()
+
+    assert life(predict, 2, False, "{file}") == ""
+    (copy,) = tmp_path.glob("run/saves/aside/*/*")
+    assert copy.read_bytes() == Path("predictions.pt").read_bytes()
+    assert life(in_place, 1, False, "{file}") == "last.pt" and not copy.exists()
+
+
+@pytest.mark.slow
+def test_a_save_that_is_passed_over_is_kept_aside(life, tmp_path):
+    assert life(in_parts, 2, True, "{folder}") == "step-10"
+    assert {path.name for path in tmp_path.glob("run/saves/aside/*-step-20/*")} == {
+        "model.pt",
+        "optimizer.pt",
+    }
+
+
+@pytest.mark.slow
 def test_a_file_that_the_script_saves_at_its_own_pace_is_no_part_of_the_checkpoint(life):
     def save(script, is_torn):
         in_place(script, is_torn)
@@ -342,12 +364,13 @@ def test_a_requeued_script_may_take_other_steps_before_it_continues(life, tmp_pa
     time.sleep(0.02)  # a tick of the clock that stamps files
     process = multiprocessing.get_context("fork").Process(target=requeued)
     process.start(), process.join(120)
-    assert (process.exitcode, torch.load("last.pt")["step"]) == ((0, 101) if loads else (1, 20))
+    assert (process.exitcode, torch.load("last.pt")["step"]) == (0, 101)
+    assert [torch.load(path)["step"] for path in tmp_path.glob(".fthsdp-kept-*/*.pt")] == [20]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loads", [True, False])
-def test_a_loaded_optimizer_without_a_count_shows_that_a_requeued_script_has_resumed(life, tmp_path, loads):
+def test_a_script_that_has_read_its_checkpoint_trains_on_and_loses_no_file(life, tmp_path, loads):
     def save(script, is_torn):
         optimizer = torch.optim.SGD(script.model.parameters(), momentum=0.9)
         optimizer.step()
@@ -369,7 +392,8 @@ def test_a_loaded_optimizer_without_a_count_shows_that_a_requeued_script_has_res
     time.sleep(0.02)  # a tick of the clock that stamps files
     process = multiprocessing.get_context("fork").Process(target=requeued)
     process.start(), process.join(120)
-    assert (process.exitcode, torch.load("last.pt").get("step")) == ((0, 1) if loads else (1, None))
+    assert (process.exitcode, torch.load("last.pt").get("step")) == (0, 1)
+    assert [torch.load(path).get("step") for path in tmp_path.glob(".fthsdp-kept-*/*.pt")] == [None]
 
 
 @pytest.mark.slow

@@ -38,11 +38,10 @@ class PlainScript:
         self._is_expected = is_expected
         self._is_asked = is_asked
         self._first = StepCount()  # of the first life that took a step
-        self._saved = StepCount()  # of the newest life that has saved most often
+        self._saves = 0  # of the life that has saved most often
         self._has_resumed = self._is_watched = self.has_trainer = False
         self._failure = ""  # the one before the newest life
         self._errors: set[int] = set()  # those that have ended a life since the last checkpoint
-        self._is_repeating = False
         self.count = StepCount()
         self.refusal = ""
 
@@ -54,8 +53,7 @@ class PlainScript:
         self.has_trainer |= count.has_trainer
         self._is_watched |= count.is_watched
         self.count = StepCount() if self.has_trainer else count
-        if count.saves >= self._saved.saves:
-            self._saved = count
+        self._saves = max(self._saves, count.saves)
         if not self._first.step:
             self._first = self.count
         elif count.loaded_at or count.began > self._first.began:
@@ -65,7 +63,7 @@ class PlainScript:
         """Take in that the script has trained and saved ``since`` a Unix time, perhaps in another launch."""
         if not self._first.step:
             self._first = StepCount(step=1, began_at=since)
-            self._saved = StepCount(saves=1)
+            self._saves = 1
 
     def earlier(self, launched_at: float) -> Earlier | None:
         """Return the work that the next life has to continue, or None if there can be none."""
@@ -76,10 +74,8 @@ class PlainScript:
             since=first.began_at or launched_at,
             has_stepped=first.step > 0,
             began=first.began,
-            saves=self._saved.saves,
-            was_in_first_save=self._saved.saves == 1 and self._saved.is_saving,
+            saves=self._saves,
             must_resume=not (self._is_asked or self._has_resumed),
-            is_repeating=self._is_repeating,
         )
 
     def failed(self, end: LifeEnd, cause: Cause, was_long: bool = False) -> str:
@@ -106,9 +102,7 @@ class PlainScript:
         count = self.count
         is_of_script = cause is Cause.FAILURE and end.how is Ended.ERROR and not end.gpu_error
         error = count.error if is_of_script else 0
-        # If it has only saved what it never loads, such as its final model, the next start shows that.
-        self._is_repeating |= error in self._errors
-        saves_unseen = self._has_resumed and not self._saved.saves
+        saves_unseen = self._has_resumed and not self._saves
         if count.saves or count.has_written or saves_unseen:
             self._errors.clear()
         is_repeated = error in self._errors
