@@ -15,8 +15,10 @@ import time
 from collections.abc import Iterator
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
+from unittest.mock import patch
 
+from ftruntime.observe import say
 from ftruntime.train import ConfigError
 
 FORMAT: Final = 1
@@ -87,19 +89,29 @@ def _best_of(trainer: Any, results: list[dict[str, Any]]) -> dict[str, Any]:
 @contextlib.contextmanager
 def turn_to_save(trainer: Any) -> Iterator[None]:
     """Wait until no other replica saves, since ``save_total_limit`` spares only the best checkpoint of which
-    a replica knows. The block runs anyway on a file system without locks, or if that replica hangs."""
-    deadline_s = time.monotonic() + TURN_S
-    with (folder_of(trainer) / "lock").open("a") as file:
-        while time.monotonic() < deadline_s:
-            try:
-                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike flock, no forked worker inherits it
-            except (BlockingIOError, PermissionError):
-                time.sleep(POLL_S)
-                continue
-            except OSError:
-                pass
-            break
+    a replica knows. On a file system without locks, or if that replica hangs, the block runs anyway, and
+    then deletes no checkpoint of a job that has a best one."""
+    args = trainer.args
+    with (folder_of(trainer) / "lock").open("a") as file, contextlib.ExitStack() as stack:
+        if (problem := _lock(file)) and args.metric_for_best_model and args.save_total_limit:
+            say(f"save_total_limit is ignored, or the best checkpoint could be deleted: {problem}")
+            stack.enter_context(patch.object(args, "save_total_limit", None))
         yield
+
+
+def _lock(file: IO[str]) -> str:
+    """Lock ``file`` until it is closed, and return "", or else why that has failed."""
+    deadline_s = time.monotonic() + TURN_S
+    while time.monotonic() < deadline_s:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike flock, no forked worker inherits it
+        except (BlockingIOError, PermissionError):
+            time.sleep(POLL_S)
+        except OSError as error:
+            return f"{file.name} cannot be locked ({error.strerror}); put output_dir on storage with locks"
+        else:
+            return ""
+    return f"another replica has been saving for {TURN_S:g} s"
 
 
 def has_evaluated(trainer: Any, step: int) -> bool:

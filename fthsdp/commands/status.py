@@ -18,12 +18,14 @@ from ftruntime.launch._replica_history import FINISHED, ReplicaHistory, replica_
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe import status_text as text
 from ftruntime.observe.serve import LivePage
+from ftruntime.observe.status import ABSENT, DOWN
 from ftruntime.observe.stderr import plain
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import Unreachable
 
 STALE_S = 15.0  # beyond --every; the page then stops trusting its last frame
 WELL_OVER = ("ended", "stopped")
+WAITING = ("stalled", "recovering")
 STATE_WORDS = {"ended": "ended normally", "stopped": "stopped on request", "empty": "empty (not started yet)"}
 EXAMPLES = """\b
 Examples:
@@ -71,7 +73,10 @@ def status(where: str, job: str, as_json: bool, watch: bool, every: float, serve
         print(f"fthsdp status: {error}", file=sys.stderr)
         sys.exit(1)
     print(json.dumps(found)) if as_json else Console().print(shown(found))
-    if found["status"] == "dead" or ("problem" in found and found["status"] == "stalled"):
+    # An external store outlives its job, and only the job's folder tells a restart from a failure.
+    is_deserted = run.folder is None and all(one["state"] in (DOWN, ABSENT) for one in found["replicas"])
+    is_unreachable = "problem" in found and found["status"] == "stalled"
+    if found["status"] == "dead" or is_unreachable or (is_deserted and found["status"] in WAITING):
         sys.exit(1)
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import errno
 import shutil
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import peft
 import pytest
@@ -476,3 +478,19 @@ def test_a_dry_run_stores_no_weights_and_leaves_output_dir_alone(tmp_path, monke
     trainer.save_state()
     assert sorted(tmp_path.glob("out/**/*")) == [trained.parent, trained] and trained.read_text() == "trained"
     assert not [path for path in tmp_path.glob("dry/**/*") if path.suffix in (".safetensors", ".pt")]
+
+
+@pytest.mark.parametrize(
+    ("has_locks", "metric", "limit"), [(True, "loss", 2), (False, "loss", None), (False, None, 2)]
+)
+def test_without_a_lock_no_save_may_delete_the_best_checkpoint(
+    tmp_path, monkeypatch, has_locks, metric, limit
+):
+    args = Mock(output_dir=tmp_path, metric_for_best_model=metric, save_total_limit=2)
+    trainer = Mock(args=args, job=Mock(key="a"))
+    evaluations.folder_of(trainer).mkdir(parents=True)
+    if not has_locks:
+        monkeypatch.setattr("fcntl.lockf", Mock(side_effect=OSError(errno.ENOSYS, "no locks")))
+    with evaluations.turn_to_save(trainer):
+        assert args.save_total_limit == limit
+    assert args.save_total_limit == 2
