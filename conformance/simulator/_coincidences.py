@@ -74,7 +74,7 @@ def _goes_back_during_a_save(r: Random, history: History) -> History:
 def _last_save_is_slow(r: Random, history: History) -> History:
     """The scheduler waits for longer than is usual, and the save needs that."""
     save_s = spread(r, 20, 150)
-    seconds = round(history.step_s + 2 * save_s + r.uniform(10, 60))
+    seconds = round(history.step_s + 3 * save_s + r.uniform(10, 60))  # the initial state may be first
     notice = _fault("notice", point="compute.launch", step=r.randint(1, 4), seconds=seconds)
     return _with(replace(history, save_s=save_s, has_bucket=False), notice)
 

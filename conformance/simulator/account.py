@@ -9,11 +9,13 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from . import costs
 from .costs import Cost, Loss
 from .history import History
+
+LAUNCHES: Final = (costs.LAUNCH, costs.RELAUNCH)
 
 
 @dataclass(eq=False)
@@ -48,7 +50,7 @@ class Account:
     has_taken_over: a retry has dealt the samples of a replica that dropped out to the others
     is_state_lost:  a fault has hit the last replica that held the newest state
     unsaveable_s:   for how long faults have kept saves from succeeding, in all
-    grace_s:        how long the scheduler waits after its SIGTERM to the whole job
+    grace_s:        how long the scheduler waits after its SIGTERM to the whole job, if that is the only fault
     """
 
     def __init__(self, history: History) -> None:
@@ -85,9 +87,15 @@ class Account:
 
     def add(self, charge: Charge) -> None:
         self.charges.append(charge)
+        self.grace_s *= charge.cost in LAUNCHES
         self._has_lost_quorum |= not self.has_quorum()
         if charge.cost.loss in (Loss.NONE_IF_SAVED, Loss.UNSAVED):
             self._last_saves.append(charge.cost)
+
+    def noticed(self, seconds: float) -> None:
+        """Note that the last charge is a SIGTERM to the whole job, which is killed after ``seconds``."""
+        is_only = len(self._last_saves) == 1 and all(one.cost in LAUNCHES for one in self.charges[:-1])
+        self.grace_s = seconds * is_only
 
     def committed(self, now: float, trainers: Collection[int]) -> None:
         over = [charge for charge in self.charges if charge.over_s <= self.committed_s]
@@ -127,7 +135,7 @@ class Account:
 
     def last_save_s(self) -> float:
         """Return for how long faults may delay a last save before it may fail."""
-        if self._last_saves == [costs.PREEMPTION] and self.grace_s and not self.unsaveable_s:
+        if self.grace_s:
             return min(self.grace_s - costs.KILL_MARGIN_S, costs.PATIENT_SAVE_S)
         is_hurried = costs.PREEMPTION in self._last_saves or costs.TAKEOVER in self._last_saves
         return costs.LAST_SAVE_S if is_hurried else costs.PATIENT_SAVE_S

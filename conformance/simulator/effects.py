@@ -317,7 +317,7 @@ class Effects:
         self._account.may_fail_job = True
         self._faults.charge(costs.PREEMPTION, self._all, fault.seconds, self._cluster.living_ranks())
         self._account.is_state_lost |= fault.seconds < NOTICE_S
-        self._account.grace_s = fault.seconds
+        self._account.noticed(fault.seconds)
         everything = self._cluster.living()
         self._cluster.release()
         self._preempt(kernel.random.choice((everything, self._cluster.main)), everything, fault.seconds)
