@@ -294,12 +294,12 @@ class Effects:
     def _preempt(self, warned: Sequence[Process], killed: Sequence[Process], seconds: float) -> None:
         for process in warned:
             signals.send(process, signal.SIGTERM)
-        kernel.after(seconds, partial(self._end_notice, killed))
+        kernel.after(seconds, partial(self._end_notice, killed, self._cluster.living_ranks()))
 
-    def _end_notice(self, killed: Sequence[Process]) -> None:
+    def _end_notice(self, killed: Sequence[Process], earlier: Sequence[Rank]) -> None:
         """Kill what is left. A launcher that has come since may have given work to such a node."""
         nodes = [process for process in killed if process.status is None]
-        later = (rank for rank in self._cluster.living_ranks() if rank.process not in killed)
+        later = (rank for rank in self._cluster.living_ranks() if rank not in earlier)
         if victims := [rank for rank in later if rank.process.parent in nodes]:
             self._judge.faults.charge(costs.LOST_HOST, {rank.replica for rank in victims}, victims=victims)
         self._cluster.kill(killed)

@@ -181,8 +181,8 @@ class Buffers:
         return [buffer.part() for buffer in self._stored]
 
     def live(self) -> list[Tensor]:
-        """Return the buffers that the model has now."""
-        return [buffer.tensor for buffer in self._all]
+        """Return the model's present tensors for the buffers of the state, if they count their writes."""
+        return [buffer.tensor for buffer in self._stored if not buffer.tensor.is_inference()]
 
     def computed(self) -> dict[str, Tensor]:
         """Return this rank's shards of the non-persistent buffers, which the script computes, by name."""

@@ -123,7 +123,7 @@ class HookErrors:
         history.keys = frozenset(keys)
         for old, new in [] if history.is_unsafe else zip(before.samples, now.samples, strict=True):
             differs = torch.ne(old, new).any()
-            history.differs = differs if history.differs is None else history.differs.logical_or_(differs)
+            history.differs = differs if history.differs is None else history.differs | differs
 
 
 def _differences(old: Any, new: Any, key: Key) -> Iterator[Key]:
