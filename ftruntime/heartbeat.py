@@ -27,7 +27,7 @@ _SITE_OFFSET: Final = _BEAT.size + 4  # after a beat, one byte holds the launche
 _SLOT_BYTES: Final = _SITE_OFFSET + _SITE.size
 _CLEANUPS_OFFSET: Final = 1 << 20  # beyond all slots
 _CLEANUP_BYTES: Final = 8192  # enough for the longest message of a ``FailureRecord``
-_DUE_BYTES: Final = 2048  # they follow each rank's cleanup
+_DUE_BYTES: Final = 2048  # they precede each rank's cleanup
 _CLEANUP: Final = struct.Struct("qqI")  # a beat, the advances, and the length of what follows
 
 
@@ -191,7 +191,7 @@ class Slot(NamedTuple):
 
     @property
     def _cleanup_offset(self) -> int:
-        return _CLEANUPS_OFFSET + self.offset // _SLOT_BYTES * (_CLEANUP_BYTES + _DUE_BYTES)
+        return self._due_offset + _DUE_BYTES
 
     def write_cleanup(self, beat: int, advances: int, cleanup: Cleanup | None) -> None:
         """A ``beat`` other than 0 promises another in each second, for as long as Python runs."""
@@ -209,7 +209,7 @@ class Slot(NamedTuple):
 
     @property
     def _due_offset(self) -> int:
-        return self._cleanup_offset + _CLEANUP_BYTES
+        return _CLEANUPS_OFFSET + self.offset // _SLOT_BYTES * (_DUE_BYTES + _CLEANUP_BYTES)
 
     def write_due(self, due: DueSteps | None) -> None:
         """Store ``due``, which outlives the rank."""
