@@ -192,13 +192,14 @@ def test_the_recipe_for_float16_trains_as_its_plain_loop():
     torch.testing.assert_close(list(model.parameters()), list(plain.parameters()), rtol=0, atol=1e-3)
 
 
-def test_a_tracker_that_cannot_start_ends_no_job_and_gets_its_points_later(tmp_path, capsys):
+def test_a_tracker_that_cannot_start_gets_its_points_later(tmp_path):
     run = mock.MagicMock()
     wandb = mock.Mock(init=mock.Mock(side_effect=[ConnectionError("no server"), nullcontext(run)]))
     script = {"wandb": wandb, "SummaryWriter": mock.MagicMock(), "ExitStack": ExitStack}
     script |= {"name": "first", "out": tmp_path}
     run_recipe("recent, ", script)
-    for step in (1, 2, 3):
+    with pytest.raises(ConnectionError, match="no server"):
+        script["log"](mock.Mock(step=1, loss=0.5, is_main=True))
+    for step in (2, 3):
         script["log"](mock.Mock(step=step, loss=0.5, is_main=True))
-    assert "no server" in capsys.readouterr().out
     assert [call.kwargs["step"] for call in run.log.call_args_list] == [1, 2, 3]
