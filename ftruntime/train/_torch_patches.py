@@ -18,11 +18,13 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.distributed import ProcessGroup, _functional_collectives
+from torch.distributed import ProcessGroup
 from torch.distributed.checkpoint import FileSystemWriter
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
+
+from .torch_internals import functional_collectives
 
 CLIPPING: Final = ((clip_grad, "_clip_grads_with_norm_"), (nn.utils, "clip_grads_with_norm_"))
 EVALUATION_STARTS: Final = (
@@ -218,7 +220,7 @@ def before_gather(callback: Callable[[Tensor, Any], object]) -> Iterator[None]:
             callback(self, group.get_group() if isinstance(group, DeviceMesh) else group)
 
     with ExitStack() as stack:
-        for owner, note in ((ProcessGroup, of_group), (_functional_collectives, functional)):
+        for owner, note in ((ProcessGroup, of_group), (functional_collectives, functional)):
             places = [(owner, name) for name in GATHERS if hasattr(owner, name)]  # torch has renamed them
             stack.enter_context(_wrapped(places, _calling_first(note)))
         yield

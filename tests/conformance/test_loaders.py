@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 from conformance.broken import Misuse
 from conformance.loaders import LoaderConformance
@@ -24,7 +25,12 @@ class TestStatefulDataLoader(LoaderConformance):
 
 @pytest.mark.parametrize(
     ("make", "remedy"),
-    [([1], "give a function"), (lambda: [1], "use conformance.samples"), (lambda: iter([1]), "give Sharded")],
+    [
+        ([1], "give a function"),
+        (lambda: DataLoader([1]), "use conformance.samples"),
+        (lambda: [1], "give DataLoader"),
+        (lambda: iter([1]), "give Sharded"),
+    ],
 )
 def test_data_that_is_not_iterable_is_refused_with_a_remedy(make, remedy):
     with pytest.raises(Misuse, match=remedy):

@@ -60,7 +60,7 @@ def test_plugin_store_addresses_are_parsed(site):
 def test_a_plugin_that_cannot_be_used_is_refused_in_one_line(site):
     register(site, "other", {plugins.STORES: {"sqlite": "other:connect"}})
     for kind, line in {
-        "sqlit": "KIND one of embedded, etcd, tcp, sqlite, or MODULE:NAME",
+        "sqlit": "KIND one of embedded, etcd, sqlite, or MODULE:NAME",
         "sqlite": "several packages register 'sqlite': write acme.store:connect or other:connect",
         "acne:connect": "acne:connect cannot be loaded (ModuleNotFoundError",
         "acme.store:open": "has no attribute 'open'",

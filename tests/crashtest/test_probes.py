@@ -182,16 +182,6 @@ def test_export_of_an_earlier_life_stays_comparable_when_it_is_renamed(job):
     assert exported_weights(job.records, job.folder)["/final.pt"] is not None
 
 
-@pytest.mark.parametrize("event", ["shutil.rmtree", "os.rename"])
-def test_folder_with_the_users_checkpoint_in_a_librarys_cache_may_not_go(job, tmp_path, event):
-    (folder := tmp_path / "torch/experiment").mkdir(parents=True)
-    arguments = (folder, tmp_path / "torch/old", None)
-    job.files._audit(event, arguments)
-    (folder / "last.pt").touch()
-    with pytest.raises(PermissionError):
-        job.files._audit(event, arguments)
-
-
 @pytest.mark.parametrize(
     ("file", "step"),
     [

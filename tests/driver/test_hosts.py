@@ -163,13 +163,13 @@ def test_only_a_minority_that_is_cut_off_takes_spares_and_each_seat_at_most_two_
 @pytest.fixture
 def cut_off(site, monkeypatch):
     """The hosts whose ranks say that they are cut off, while replica 1 trains."""
-    cut_off, advance = {"b"}, node_pool._advance
+    cut_off = {"b"}
 
-    def reported(part, report):
-        advance(part, report)
-        part.vitals = part.vitals._replace(is_cut_off=part.node in cut_off)
+    def set_as_reported(part, name, value):
+        reported = value._replace(is_cut_off=part.node in cut_off) if name == "vitals" else value
+        object.__setattr__(part, name, reported)
 
-    monkeypatch.setattr(node_pool, "_advance", reported)
+    monkeypatch.setattr(node_pool._Part, "__setattr__", set_as_reported, raising=False)
     site.pool.contributes = lambda replica: replica == 1
     return cut_off
 

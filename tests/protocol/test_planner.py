@@ -463,7 +463,7 @@ def test_a_lagging_stream_goes_only_to_a_replica_whose_reader_is_there(readers, 
 @pytest.mark.parametrize(("ready", "kind"), [(True, Kind.CATCH_UP), (False, Kind.TRAIN)])
 def test_the_job_waits_for_an_awaited_seek_unless_the_replica_is_only_starting(ready, kind):
     plan = planned([0, 1], [behind(2, STEP, paused=True, awaited=True, ready=ready)])
-    assert plan.kind is kind and ("replica 2 seeks" in plan.reason) == ready
+    assert plan.kind is kind and ("replica 2 pauses, or seeks" in plan.reason) == ready
 
 
 def test_the_main_replica_of_a_step_stays_while_it_pauses_and_others_join():

@@ -219,6 +219,13 @@ def test_a_carried_value_is_refused_by_name_and_trains_once_it_is_declared(case)
     assert any(Path().rglob("step-12-*"))
 
 
+def test_a_caller_without_source_weakens_no_refusal():
+    with pytest.raises(ConfigError, match="may_reset="):
+        exec(
+            "run(**parts)", {"__name__": "__main__", "run": run, "parts": CARRIED["counter for the rate"][1]}
+        )
+
+
 def test_a_job_of_an_earlier_release_is_only_warned(monkeypatch, capfd):
     monkeypatch.setattr(resumption, "RULES", 0)
     run(**CARRIED["annealed weight"][1])

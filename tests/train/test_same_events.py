@@ -17,6 +17,7 @@ from .running import ROOT
 
 ONLY_REAL = {
     "BucketsOrdered": "emulated ranks finish their buckets by number; the simulator's Trainer does not",
+    "Pause": "emulated ranks have no script; the simulator's Trainer pauses",
     "RangesLost": "it comes from real connections, which the simulator resets during a fetch",
     "Reading": "emulated ranks have no loader that must seek",
     "SelfTested": "emulated ranks have no script; tests/train/test_admission.py has real ones",

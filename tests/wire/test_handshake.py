@@ -58,7 +58,7 @@ def test_a_peer_of_another_release_is_refused_for_good(monkeypatch):
 
 def test_each_release_raises_the_version_of_the_handshake():
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-    major, minor, _ = map(int, project["version"].split("."))
+    major, minor = map(int, project["version"].split(".")[:2])
     assert 100 * major + minor <= h.VERSION
 
 

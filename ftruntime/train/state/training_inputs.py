@@ -16,12 +16,11 @@ from typing import Any, Final
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.lr_scheduler import LRScheduler
 from torch.overrides import TorchFunctionMode
 
 from ftruntime.train.model.bucket_groups import local
-from ftruntime.train.torch_internals import tree_leaves
+from ftruntime.train.torch_internals import BatchNorm, tree_leaves
 
 from .reachable import (
     INTERNAL_ATTRIBUTES,
@@ -86,7 +85,11 @@ class TrainingInputs:
                 self._follow((name := f"state {id(one)}", ".state_dict"), {name: one})
         saved = {place for place, _ in self._search().values()} - {None}
         self._begin([*self._saved, *in_state, torch.default_generator])
-        for code, line, variables in own_frames():
+        frames = own_frames()
+        # What only starts the script may have no source, as under ``python -c`` and ``mp.spawn``.
+        if frames and source_of(frames[0][0]):
+            frames = [frame for frame in frames if source_of(frame[0])]
+        for code, line, variables in frames:
             self._read((code, line), code, variables, partial(loop_at, code, line))
         self._waiting.append(("model", None, self._model))
         for name, hook in self._hooks.items():
@@ -158,7 +161,7 @@ class TrainingInputs:
             self._waiting += [(f"{name}.{key}", (id(module), f".{key}"), vars(module)[key]) for key in keys]
             if module not in self._own_modules:
                 # While it trains, BatchNorm does not use its statistics.
-                buffers = {} if isinstance(module, _BatchNorm) and module.training else module._buffers
+                buffers = {} if isinstance(module, BatchNorm) and module.training else module._buffers
                 self._waiting += [
                     (f"{name}.{key}", None, one) for key, one in (module._parameters | buffers).items()
                 ]
