@@ -108,9 +108,14 @@ def read_bytes():
 
 @pytest.mark.parametrize("polls", [False, True])
 def test_the_watch_of_many_threads_reads_too_little_to_look_like_work(rank, polls):
+    def ticks():  # without the launcher's reads of the slot, which this thread would count
+        for _ in range(60):
+            polls and run(int)
+            rank.watch._tick()
+
     with threads(100) as run:
         before = read_bytes()
-        barrier(lambda: rank.tick(60, lambda: polls and run(int)))
+        barrier(ticks)
         assert (read_bytes() - before) / 60 < WORKING_BYTES_PER_S / 4
 
 
