@@ -252,7 +252,7 @@ def case_a_start_names_its_phases_and_a_restart_builds_one_extra_loader():
     restart = [line[4:] for line in seen.splitlines() if line.startswith("1.1 ")]
     assert set(restart) == {"SCRIPT", "IMPORTS", "reaped", "loader", "DATA", "WARM_UP"}, restart
     assert restart.count("loader") == 3, "shard 0, its own shard, and that once more for the check"
-    rehearse(f"{options} reshuffled", 1, "different content as the first batch of shard 8", faults=[fault])
+    rehearse(f"{options} reshuffled", 1, "the order of shard 8 of 24 in epoch 0 differs", faults=[fault])
 
 
 SHARING = """import functools, os, torch
