@@ -27,11 +27,11 @@ from torch.utils.data import DataLoader
 from fthsdp import Trainer
 
 rows = torch.randn(128, 8, generator=torch.Generator().manual_seed(1))
-steps_left = [int(os.environ.get("SLURM_STEPS_LEFT", -1))]
 
-def time_is_up(step):
-    steps_left[0] -= step.first_attempt
-    return step.first_attempt and steps_left[0] == 0
+def time_is_up(step):  # it stands for the scheduler's clock, which is no variable of the script
+    left = int(os.environ.get("SLURM_STEPS_LEFT", -1)) - step.first_attempt
+    os.environ["SLURM_STEPS_LEFT"] = str(left)
+    return step.first_attempt and left == 0
 
 def sigterm():
     os.kill(os.getpid(), signal.SIGTERM)
