@@ -33,7 +33,7 @@ if mesh.size() > 1:
     fully_shard(model, mesh=mesh, shard_placement_fn=lambda param: Shard(0))
 noise = torch.Generator().manual_seed(os.getpid())
 model.hidden.register_forward_hook(lambda module, inputs, output: kernels.on(host, output, noise))
-updates = []  # the script forgets to give this to the Trainer
+updates = []  # the script wrongly says that a restart may reset this
 
 
 def after_update(update):
@@ -45,7 +45,7 @@ def after_update(update):
 data = torch.utils.data.DataLoader(fthsdp.TokenFile(f"tokens-{replica}.bin", 8), 2, sampler=None)
 optimizer = torch.optim.AdamW(model.parameters(), 0.001)
 config = settings.get("config", {})
-options = {"config": config, "may_reset": ["noise"]}
+options = {"config": config, "may_reset": ["noise", "updates"]}
 job = fthsdp.Trainer(model, optimizer, data, accumulation=2, after_update=after_update, **options)
 os.write(1, f"@pid {replica} {os.getpid()}\\n".encode())
 for step in job.steps(settings.get("until", 10**6)):

@@ -26,7 +26,7 @@ def test_twenty_trials_leave_what_one_leaves_and_the_next_is_saved_at_sigterm(tm
     assert [way for way, left in zip(ways, remains, strict=True) if left != remains[0]] == ["not-last"]
     assert held["models"] == 1, "the script may ask that iterator for more steps"
     saved = [int(seal.parent.name.split("-")[1]) for seal in tmp_path.rglob("step-*/recorded.json")]
-    assert (saved.count(2), saved.count(3)) == (5, 1) and max(saved) >= 7, "SIGTERM saves the held job too"
+    assert (saved.count(2), saved.count(3)) == (6, 1) and max(saved) >= 7, "SIGTERM saves the held job too"
 
 
 @pytest.mark.parametrize("ways", [["probe-in-hook"], ["restored-handler", "chained-handler", "sigterm"]])
