@@ -49,7 +49,8 @@ def recovery_seconds(job: PlannedJob, faults: Iterable[AnyFault]) -> float:
             seconds += job.runtime.timeouts.get("round", Timeouts().round)
         elif isinstance(fault, LauncherDelay):
             seconds += fault.seconds
-        elif not isinstance(fault, GpuBroken):  # Its repair is a disturbance of its own.
+        # A repair is a disturbance of its own. Until it, a shrunk replica lengthens a constant batch's steps.
+        elif not isinstance(fault, GpuBroken) or (job.shrinks and stretch > 1):
             seconds += getattr(fault, "duration", 0.0)
     return seconds
 

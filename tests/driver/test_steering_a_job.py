@@ -162,7 +162,7 @@ def test_an_operator_revives_saves_undoes_a_spike_stops_and_continues(tmp_path):
         assert head_of(tmp_path).checkpoints[-1].step == last
         after = job.output[job.output.index("rolls back") :]
         everything = range(1000)
-        assert len(trained(before, range(13, 16))) == 12
+        assert len(trained(before, range(13, 16))) == 24  # of both replicas, also while one is given up
         assert trained(before, range(11, 17)) - trained(after, everything) == trained(before, range(13, 16))
         verdict = CliRunner().invoke(check_run, [str(tmp_path)])
         assert verdict.exit_code == 0, verdict.output

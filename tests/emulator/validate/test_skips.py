@@ -63,8 +63,9 @@ def test_a_rollback_loses_as_many_steps_as_without_skips(job, key, tmp_path, mon
 
 
 @pytest.mark.slow
-def test_a_shrunk_replica_also_costs_time_in_skipped_steps(job, tmp_path):
-    assert compared(job(OFTEN, *SHRINKS), tmp_path).lost[SHRUNK] > 0.01
+@pytest.mark.parametrize("batch", ["constant", "elastic"])
+def test_a_shrunk_replica_also_costs_time_in_skipped_steps(job, tmp_path, batch):
+    assert compared(job(OFTEN, *SHRINKS, f"runtime.batch={batch}"), tmp_path).lost[SHRUNK] > 0.01
 
 
 @pytest.mark.slow
@@ -81,7 +82,7 @@ def test_a_recovery_that_outlasts_its_estimate_is_not_cut(job, tmp_path, monkeyp
         ("runtime.checkpoint_every=0",),
         ("runtime.checkpoint_every=9000",),
         ("layout.replicas=1",),
-        SHRINKS,
+        (*SHRINKS, "runtime.batch=elastic"),  # with a constant one, each repair is emulated whole
     ],
 )
 def test_the_steps_grow_with_the_failures_and_not_with_the_hours(job, keys, hours):
