@@ -147,9 +147,14 @@ class Leaving:
 
 
 def others_hold_state(head: Head, members: Members, me: MemberId) -> bool:
+    """Whether ``me`` is out of the plan, and the job goes on without its state."""
+    return me not in head.plan.contributors and another_holder_stays(head, members, me)
+
+
+def another_holder_stays(head: Head, members: Members, me: MemberId) -> bool:
     """Whether a holder of the newest state stays. The record of ``me`` must have come back from the store, or
     two that stop together could each rely on the other (!)."""
-    if members.stays(me) or me in head.plan.contributors or head.status is not Status.RUNNING:
+    if members.stays(me) or head.status is not Status.RUNNING:
         return False
     holders = set(holders_of(head, members)) - _doubted(head)
     return any(members.live(head, one) and members.stays(one) for one in holders)

@@ -22,7 +22,7 @@ from ftruntime.observe import say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol.going_back import saved_step
-from ftruntime.protocol.leaving import DISMISSED, LAST_HOLDER, STOPPED
+from ftruntime.protocol.leaving import DISMISSED, LAST_HOLDER, STOPPED, another_holder_stays
 from ftruntime.protocol.shard import Phase
 
 from .checkpoint_writer import USUAL_BPS, CheckpointWriter
@@ -90,11 +90,14 @@ class HandOver:
         return may_save and not self._is_still(now - needed_s)
 
     def _may_lack_steps(self) -> bool:
-        """Whether a committed step may be unsaved. Only a leader knows, and the others end with it."""
+        """Whether a committed step may be unsaved, and not held by a replica that stays. Only a leader knows,
+        and the others end with it."""
         if (leader := self._parts.rank.leader) is None:
             return True
-        head = leader.session.client.head
-        return head is not None and saved_step(head) < head.end.step
+        head, members = leader.session.client.head, leader.session.client.members
+        if head is None or saved_step(head) >= head.end.step:
+            return False
+        return not another_holder_stays(head, members, leader.session.me)
 
     def _is_still(self, waited_s: float, extra_s: float = 0.0) -> bool:
         """Whether the limit has passed, both since the wait began and since the save last advanced."""
