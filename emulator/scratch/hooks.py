@@ -48,7 +48,7 @@ def adapt_libraries() -> None:
     drop_uploads()
     when_imported("datasets.arrow_dataset", _adapt_datasets)
     shutil.rmtree = _through_links(shutil.rmtree)
-    os.path.realpath = _within_mirror  # type: ignore[assignment]
+    os.path.realpath = _within_mirror
 
 
 def enter() -> None:
@@ -64,9 +64,8 @@ def _within_mirror(filename: Any, **options: Any) -> Any:
     if (scratch := current()) is None or isinstance(real, bytes):
         return real
     named, found = Path(os.path.abspath(filename)), Path(real)
-    if not named.is_relative_to(scratch.root) or any(
-        map(found.is_relative_to, (scratch.run, *scratch.shared))
-    ):
+    is_writable = any(found.is_relative_to(folder) for folder in (scratch.run, *scratch.shared))
+    if is_writable or not named.is_relative_to(scratch.root):
         return real
     return str(scratch.mirrored(real) if found.is_relative_to(scratch.project) else named)
 
