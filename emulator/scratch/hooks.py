@@ -64,7 +64,7 @@ def _within_mirror(filename: Any, **options: Any) -> Any:
     if (scratch := current()) is None or isinstance(real, bytes):
         return real
     named, found = Path(os.path.abspath(filename)), Path(real)
-    is_writable = any(found.is_relative_to(folder) for folder in (scratch.run, *scratch.shared))
+    is_writable = any(found.is_relative_to(folder) for folder in (Path(scratch.run), *scratch.shared))
     if is_writable or not named.is_relative_to(scratch.root):
         return real
     return str(scratch.mirrored(real) if found.is_relative_to(scratch.project) else named)
