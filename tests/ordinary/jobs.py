@@ -12,7 +12,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from emulator.workers.ports import free_port
 from tests.driver.launched import Launched
-from tests.processes import Processes
+from tests.processes import ROOT, Processes
 
 HERE = Path(__file__).parent
 RANKS = 2  # of a replica
@@ -91,8 +91,21 @@ class ConvertedJob(Launched):
         for step in range(STEPS):
             (folder / f"hold-{step}").touch()
 
-    def launch(self, **variables):
-        self._launcher = self.fthsdp(*self._command, **variables)
+    def begin_with_source(self, source, steps):
+        """Let the release in ``source`` train ``steps`` steps or more, and stop it. Return how many it has
+        trained. Only its rows show that, since its store refuses an observer of another release."""
+        launcher = self.fthsdp(*self._command, PYTHONPATH=f"{source}:{ROOT}")
+        self._allow(steps)
+        self.runs_until(lambda: (self.folder / "rows").exists() and steps - 1 in rows_by_step(self.folder))
+        assert str(source) in self.rank(0, 0).environ()["PYTHONPATH"]
+        launcher.terminate()
+        self._allow(steps + 2)
+        self.exit_status(launcher)
+        self.follow(self._at.store)
+        return max(rows_by_step(self.folder)) + 1
+
+    def launch(self):
+        self._launcher = self.fthsdp(*self._command)
         self._allow(self._allowed + 1)
         self._all_train_again()
 

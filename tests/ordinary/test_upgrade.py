@@ -27,10 +27,9 @@ def released_source(tmp_path_factory):
 @pytest.mark.parametrize("name", ARGUMENTS)
 def test_a_job_of_the_last_release_continues(name, released_source, tmp_path):
     with ConvertedJob(name, 1, tmp_path / "converted") as job:
-        job.launch(PYTHONPATH=f"{released_source}:{ROOT}")
-        assert str(released_source) in job.rank(0, 0).environ()["PYTHONPATH"]
-        assert job.cost_of("requeue").lost_steps == 0
-        assert job.requeued_at > 0
+        trained = job.begin_with_source(released_source, 3)
+        job.launch()
+        assert f"resumes from step {trained}\n" in job.output
         job.finish()
     run_stock(name, 1, tmp_path / "stock")
     assert rows_by_step(job.folder) == rows_by_step(tmp_path / "stock")
