@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import json
+import logging
 import os
 import secrets
 import time
@@ -18,7 +19,6 @@ from pathlib import Path
 from typing import IO, Any, Final
 from unittest.mock import patch
 
-from ftruntime.observe import say
 from ftruntime.train import ConfigError
 
 FORMAT: Final = 1
@@ -94,7 +94,9 @@ def turn_to_save(trainer: Any) -> Iterator[None]:
     args = trainer.args
     with (folder_of(trainer) / "lock").open("a") as file, contextlib.ExitStack() as stack:
         if (problem := _lock(file)) and args.metric_for_best_model and args.save_total_limit:
-            say(f"save_total_limit is ignored, or the best checkpoint could be deleted: {problem}")
+            logging.getLogger("fthsdp").warning(
+                "save_total_limit is ignored, or the best checkpoint could be deleted: %s", problem
+            )
             stack.enter_context(patch.object(args, "save_total_limit", None))
         yield
 
