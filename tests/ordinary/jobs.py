@@ -1,5 +1,6 @@
 """Runs an ordinary job under torchrun, or converted under the launcher and through faults."""
 
+import re
 import sys
 import time
 from collections import defaultdict
@@ -92,8 +93,8 @@ class ConvertedJob(Launched):
             (folder / f"hold-{step}").touch()
 
     def begin_with_source(self, source, steps):
-        """Let the release in ``source`` train ``steps`` steps or more, and stop it. Return how many it has
-        trained. Only its rows show that, since its store refuses an observer of another release."""
+        """Let the release in ``source`` begin ``steps`` steps, stop it, and return the step that it has
+        saved. Only its rows and its log show those, since its store refuses another release's observer."""
         launcher = self.fthsdp(*self._command, PYTHONPATH=f"{source}:{ROOT}")
         self._allow(steps)
         self.runs_until(lambda: (self.folder / "rows").exists() and steps - 1 in rows_by_step(self.folder))
@@ -102,7 +103,7 @@ class ConvertedJob(Launched):
         self._allow(steps + 2)
         self.exit_status(launcher)
         self.follow(self._at.store)
-        return max(rows_by_step(self.folder)) + 1
+        return int(re.findall(r"step (\d+) is saved", self.output)[-1])
 
     def launch(self):
         self._launcher = self.fthsdp(*self._command)

@@ -27,9 +27,10 @@ def released_source(tmp_path_factory):
 @pytest.mark.parametrize("name", ARGUMENTS)
 def test_a_job_of_the_last_release_continues(name, released_source, tmp_path):
     with ConvertedJob(name, 1, tmp_path / "converted") as job:
-        trained = job.begin_with_source(released_source, 3)
+        saved = job.begin_with_source(released_source, 3)
+        assert saved >= 2  # the third step may not have been committed
         job.launch()
-        assert f"resumes from step {trained}\n" in job.output
+        assert f"resumes from step {saved}\n" in job.output
         job.finish()
     run_stock(name, 1, tmp_path / "stock")
     assert rows_by_step(job.folder) == rows_by_step(tmp_path / "stock")
