@@ -6,6 +6,7 @@ import contextlib
 import os
 import shutil
 import tempfile
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -36,11 +37,11 @@ class KeptFiles:
         with (self.folder / INDEX).open("ab") as index:
             index.write(os.fsencode(f"{copy.name}\t{path}\n"))
 
-    def put_back(self) -> None:
+    def put_back(self, but: Iterable[Path] = ()) -> None:
         with contextlib.suppress(OSError):  # what could not be moved stays in the folder
-            for path, copy in self.copies.items():
+            for path in self.copies.keys() - set(but):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                shutil.move(copy, path)
+                shutil.move(self.copies[path], path)
             self.discard()
 
     def discard(self) -> None:

@@ -10,8 +10,8 @@
 
 Before its first step a script may tidy up, so such files are kept, and put back if it is stopped.
 
-One that is in doubt trains on, since that step may have been a warm-up, or a probe's. The checkpoints that it
-replaces or deletes are kept, and it is stopped at the first one unless it has read what it was given.
+One that is in doubt trains on, since that step may have been a warm-up, or a probe's. The files that it
+replaces or deletes are kept, and it is stopped at the first checkpoint unless it has read what it was given.
 """
 
 from __future__ import annotations
@@ -25,12 +25,11 @@ import re
 import stat
 import sys
 import time
-import zipfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from ._file_watch import TENSOR_FILE, FileWatch, is_compilers_call
+from ._file_watch import watch_files
 from ._kept_files import INDEX, KeptFiles
 from .after_import import when_imported
 from .copies import callers, watch_until_joined
@@ -38,22 +37,21 @@ from .script_saves._names import DRAFT
 from .script_saves._recorder import Resumed
 from .step_count import STATE_MAKER, Earlier, StepCounter, file_time, own_count
 
-SMALL_BYTES: Final = 64 << 20  # of logs and other files that are no checkpoints, which are kept in memory
-SHARD_BYTES: Final = 1 << 20  # a binary file of this size may be a part of any model
+COMPILERS: Final = ("torch._inductor", "torch._dynamo", "torch._functorch", "triton")  # they keep caches
 SAMPLE: Final = 16  # elements of a parameter that are sought in files
 RANK_0_S: Final = 600.0  # for which the others wait for its verdict
 PUT_BACK_S: Final = 0.5  # for the other ranks, which the launcher kills when this one exits
 KEY: Final = "fthsdp/resumes"
 
 
-class ResumeCheck(FileWatch):
+class ResumeCheck:
     """Finds out whether this rank continues the ``earlier`` work, and reports that through ``counter``.
     ``given`` is the checkpoint that ``--resume`` has named for this start, if the job ``has_option``."""
 
     def __init__(
         self, earlier: Earlier, counter: StepCounter, given: Resumed | None = None, has_option: bool = False
     ) -> None:
-        super().__init__()
+        self.is_watching = True
         self._has_option = has_option or given is not None
         self._given = given
         self._earlier = earlier
@@ -63,48 +61,37 @@ class ResumeCheck(FileWatch):
         self._is_guarding = earlier.must_resume
         self._is_decided = False
         self._read: list[Path] = []
-        self._small: dict[Path, bytes] = {}
+        self._binaries: set[Path] = set()  # those of the kept files that may be checkpoints, unlike logs
         self._kept = KeptFiles()
 
     def start(self) -> None:
-        super().start()
+        watch_files(self)
         os.register_at_fork(after_in_child=self._forked)
         atexit.register(self._exiting)
         watch_until_joined(self)
         when_imported("torch", self._watch_optimizers)
 
     def remove(self) -> None:
-        self._is_watching = False
+        self.is_watching = False
         self._is_decided = True
-        self._small = {}
         self._kept.discard()
 
     def _forked(self) -> None:
-        self._is_watching &= self._is_decided  # a worker would never learn the verdict, and may save
+        self.is_watching &= self._is_decided  # a worker would never learn the verdict, and may save
         self._kept = KeptFiles()
 
     def _exiting(self) -> None:
         """Settle the kept files of a script that ends before its first step."""
-        self._is_watching = False
+        self.is_watching = False
         if self._is_decided:
             return
         # It may have resumed with nothing left to train, and have saved its result. Or it trains without
         # torch.optim, and then its newer checkpoints must stay even if it fails.
         may_have_saved = not self._earlier.has_stepped or (self._read and not hasattr(sys, "last_value"))
-        if not self._kept.copies:
-            self._kept.discard()
-        elif may_have_saved and any(map(os.path.exists, self._kept.copies)):
+        if may_have_saved and any(map(os.path.exists, self._binaries)):
             _say(f"the script has replaced files without a step; the earlier ones are in {self._kept.folder}")
-        else:
-            self._put_back(replaces_small=False)
-
-    def _put_back(self, replaces_small: bool) -> None:
-        self._kept.put_back()
-        for path, content in self._small.items():
-            with contextlib.suppress(OSError):
-                if replaces_small or not path.exists():
-                    path.parent.mkdir(parents=True, exist_ok=True)
-                    path.write_bytes(content)
+        else:  # a new log may hold its error
+            self._kept.put_back(but=filter(os.path.exists, self._kept.copies.keys() - self._binaries))
 
     # -- files ---------------------------------------------------------------------------------
 
@@ -117,9 +104,9 @@ class ResumeCheck(FileWatch):
             return False
         if not self._earlier.since <= found.st_mtime < self._restarted_at or "__pycache__" in path.parts:
             return False
-        return not is_compilers_call()
+        return not any(module.startswith(COMPILERS) for module in callers())
 
-    def _will_read(self, path: Path) -> None:
+    def will_read(self, path: Path) -> None:
         is_needed = not self._is_decided or (self._given is not None and self._given.knows(path))
         if not is_needed or path in self._read or not self._is_earlier_work(path):
             return
@@ -128,42 +115,33 @@ class ResumeCheck(FileWatch):
         elif path.name.endswith("config.json"):  # from_pretrained opens the weights beside it in native code
             self._read += filter(self._is_earlier_work, path.parent.glob("*.safetensors"))
 
-    def _will_store_tensors(self) -> None:
+    def will_store_tensors(self) -> None:
         if self._counter.count.step:
             self._counter.note(has_written=True)
 
-    def _will_remove(self, path: Path) -> None:
+    def will_remove(self, path: Path) -> None:
         if self._is_guarding and not path.is_symlink():
             for file in [path, *path.rglob("*")]:
-                self._will_replace(file, is_rewritten=False)
+                self.will_replace(file, is_rewritten=False)
 
-    def _will_replace(self, path: Path, is_rewritten: bool = True) -> None:
+    def will_replace(self, path: Path, is_rewritten: bool = True) -> None:
         if not (self._is_guarding and self._is_earlier_work(path)) or DRAFT.search(path.name):
             return
-        if not self._is_checkpoint(path):
-            if path.stat().st_size + sum(map(len, self._small.values())) <= SMALL_BYTES:
-                self._small[path] = path.read_bytes()
-        elif self._is_decided and self._ignores_checkpoint():
+        is_binary = _is_binary(path)
+        if is_binary and self._is_decided and self._ignores_checkpoint():
             self._stop(f"it has not read its checkpoint, and is about to replace or delete {path}")
-        else:
-            try:
-                self._kept.keep(path, is_rewritten)
-                if len(self._kept.copies) == 1:  # nothing can be said after SIGKILL
-                    _say(
-                        f"the restarted script replaces or deletes {path}; unless it is seen to resume, "
-                        f"such files stay in {self._kept.folder}, where {INDEX} lists them"
-                    )
-            except OSError as error:
-                if path.exists() and (self._is_decided or not self._read):
-                    self._stop(f"it is about to replace or delete {path}, which cannot be kept ({error})")
-
-    def _is_checkpoint(self, path: Path) -> bool:
-        with path.open("rb") as file:
-            start = file.read(16)
-        if start.startswith(b"PK") and not zipfile.is_zipfile(path):  # torch.save was interrupted
-            return False
-        least = 0 if TENSOR_FILE.match(start) else SHARD_BYTES
-        return path.stat().st_size >= least and _is_binary(path)
+        try:
+            self._kept.keep(path, is_rewritten)
+        except OSError as error:
+            if is_binary and path.exists() and (self._is_decided or not self._read):
+                self._stop(f"it is about to replace or delete {path}, which cannot be kept ({error})")
+            return
+        if is_binary and not self._binaries:  # nothing can be said after SIGKILL
+            _say(
+                f"the restarted script replaces or deletes {path}; unless it is seen to resume, "
+                f"such files stay in {self._kept.folder}, where {INDEX} lists them"
+            )
+        self._binaries.update([path] * is_binary)
 
     # -- the first step ------------------------------------------------------------------------
 
@@ -191,8 +169,8 @@ class ResumeCheck(FileWatch):
             self.remove()
         elif not (has_read or (self._has_option and earlier.saves <= 1)):  # it may save to an object store
             self._stop(f"it begins at step {count} again" if count else "it has loaded nothing that it saved")
-        elif self._kept.copies and self._ignores_checkpoint():
-            self._stop(f"it has begun anew, and has replaced {min(self._kept.copies)}, which is put back")
+        elif self._binaries and self._ignores_checkpoint():
+            self._stop(f"it has begun anew, and has replaced {min(self._binaries)}, which is put back")
 
     def _ignores_checkpoint(self) -> bool:
         return self._given is not None and not any(map(self._given.knows, self._read))
@@ -216,9 +194,9 @@ class ResumeCheck(FileWatch):
 
     def _stop(self, finding: str) -> NoReturn:
         """Exit without an exception, for which the script might have a handler that saves."""
-        self._is_watching = False
+        self.is_watching = False
         self._counter.note(starts_over=True)
-        self._put_back(replaces_small=True)
+        self._kept.put_back()
         _say(f"ConfigError: the restarted script does not resume: {finding}")
         time.sleep(PUT_BACK_S)
         os._exit(1)

@@ -287,8 +287,9 @@ def test_a_restart_that_ends_before_its_first_step_loses_no_checkpoint(tmp_path,
         assert not list(tmp_path.glob(".fthsdp-kept-*"))
     else:
         (kept,) = tmp_path.glob(".fthsdp-kept-*")
-        assert str(kept) in done.stderr and (kept / "0-last").read_bytes() == files["out/last"]
-        assert f"0-last\t{tmp_path}/out/last" in (kept / "paths.txt").read_text()
+        (copy,) = kept.glob("*-last")
+        assert str(kept) in done.stderr and copy.read_bytes() == files["out/last"]
+        assert f"{copy.name}\t{tmp_path}/out/last" in (kept / "paths.txt").read_text()
 
 
 def run(folder, what, *options, script=SCRIPT, **variables):
