@@ -158,6 +158,7 @@ class Work:
     events:        for each bucket reported so far, the device event after which it is complete
     round:         the round that needs the gradients now; it changes when a retry reuses them
     plan:          the plan that asked for it, or None in a warm-up and in the test of a new replica
+    has_damage:    whether the replica has left out an unreadable sample of a recomputation
     not_finite:    the buckets in which a check found an infinity or a NaN
     lent:          whether ``grads`` is cleared when the next work is requested, so that a script or a thread
                    that still refers to this object keeps no memory
@@ -198,7 +199,7 @@ class Work:
         self.purpose = Purpose.WARM_UP
         self.began_s = 0.0
         self.waited_s: Callable[[], float] = lambda: 0.0
-        self.lent = False
+        self.lent = self.has_damage = False
         self.scales: dict[int, Any] | None = None
         self.attest: Callable[[Result], object] | None = None
         self.attests_early = False

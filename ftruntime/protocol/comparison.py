@@ -25,7 +25,7 @@ round is found by the next comparison.
 A GPU may also compute wrong results from a correct state. So in every ``recompute_every``-th step all
 contributors first compute the same microbatch, and the checksums of its gradients are compared in the same
 way. This tests every GPU. It takes no longer than testing one replica, which the others would have to wait
-for.
+for. A replica that could not read one of those samples sends zeros, and then only states are compared.
 """
 
 from __future__ import annotations
@@ -275,6 +275,10 @@ class Comparison:
         self.verdict, self.accused, self.reason = Verdict.OPEN, (), ""
         if self._me not in sums_of:
             return
+        states = WIDTH * len(self._names)
+        has_gradients = all(any(sums[states:]) for sums in sums_of.values())
+        if _due(plan, self._recompute_every) and not has_gradients:
+            sums_of = {member: sums[:states] for member, sums in sums_of.items()}
         groups: dict[bytes, list[MemberId]] = {}
         for member, sums in sums_of.items():
             groups.setdefault(sums, []).append(member)
@@ -285,11 +289,11 @@ class Comparison:
                 self._by_most(plan, sums_of, most)
             elif complete:
                 self.verdict, self._alike_at = Verdict.ALIKE, plan.base.step
-                if _due(plan, self._recompute_every):
+                if _due(plan, self._recompute_every) and has_gradients:
                     self._gradients_alike_at = plan.base.step
         elif complete:
             self.verdict, self.reason = Verdict.UNDECIDED, self._undecided(plan, sums_of)
-            self._split(plan, {member: sums[: WIDTH * len(self._names)] for member, sums in sums_of.items()})
+            self._split(plan, {member: sums[:states] for member, sums in sums_of.items()})
 
     def _split(self, plan: Plan, states: dict[MemberId, bytes]) -> None:
         """Stop the job (verdict SPLIT) if the replicas' state checksums, ``states``, differ. Gradients are

@@ -13,7 +13,7 @@ class Recomputation:
     """Checksums the gradients of a recomputed microbatch. Call the object for each finished bucket.
 
     After the last bucket, ``run`` computes the checksums on a background thread. ``done`` is called on that
-    thread, with 8 bytes for each bucket.
+    thread, with 8 bytes for each bucket, which are zeros if a sample could not be read.
     """
 
     def __init__(
@@ -35,4 +35,5 @@ class Recomputation:
 
     def _checksum(self, work: Work) -> None:
         checks = (block_check(self._memory, grad, self._events[i]) for i, grad in enumerate(work.grads))
-        self._done(b"".join(checks))
+        sums = b"".join(checks)
+        self._done(bytes(len(sums)) if work.has_damage else sums)  # or its GPU would look faulty
