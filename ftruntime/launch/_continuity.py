@@ -1,8 +1,9 @@
 """Lets a launcher with an empty disk continue the history of its job (launch/README.md).
 
-A launcher with ``--checkpoints`` copies its failures, its account of time and its ledgers to
-``PLACE/history-JOB_ID.json``. Its successor begins with that copy, and deletes what earlier launches have
-left. No decision about training depends on any of this, so errors only warn, and nothing waits for long.
+A launcher with ``--checkpoints`` copies its failures, its account of time, its ledgers, its excluded hosts
+and an order to stop to ``PLACE/history-JOB_ID.json``. Its successor begins with that copy, and deletes what
+earlier launches have left. No trained value depends on any of this, so errors only warn, and nothing waits
+for long.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from ftruntime.checkpoints._earlier_runs import EarlierRuns
 from ftruntime.checkpoints._kept import keep_file
@@ -34,6 +35,7 @@ from . import _history, _step_ledgers, lost_time
 from ._history import History, HistoryKeeper, Save, read_history
 from ._step_ledgers import StepLedgers, read_ledgers
 from .lost_time import Totals, read_totals
+from .nodes.host_records import HostRecord, HostRecords
 
 UPLOAD_S: Final = 30.0  # between two copies, unless there is a failure or a save
 LEDGERS_S: Final = 2.0  # between two writes of the ledgers to the launcher's own folder
@@ -46,6 +48,7 @@ class Handover(msgspec.Struct, frozen=True):
     history: History
     totals: Totals | None
     ledgers: StepLedgers
+    excluded: dict[str, HostRecord] = {}
 
 
 class Continuity:
@@ -95,7 +98,9 @@ class Continuity:
             is_on_history = ledgers.after.get(step) == origin_of(location(begin_with)).ledger
             ledgers = ledgers if is_on_history else StepLedgers()
         totals = latest.totals and latest.totals.extended_to(step)
-        return Handover(replace(latest.history, saves=(), base=base), totals, ledgers)
+        stop = latest.history.stop or latest.history.lost_stop
+        history = replace(latest.history, saves=(), base=base, stop=0, lost_stop=stop * (stop > step))
+        return Handover(history, totals, ledgers, latest.excluded)
 
     def _base(self, checkpoint: Path, history: History) -> Save:
         for save in filter(None, (*history.saves, history.base)):
@@ -110,6 +115,9 @@ class Continuity:
         if handover.history.launches or handover.history.base:
             write_note(self._lives / _history.FILE, handover.history)
             write_note(self._lives / _step_ledgers.FILE, handover.ledgers)
+        hosts = HostRecords(self._lives.parent)
+        for host in handover.excluded.keys() - hosts.all.keys():
+            hosts.write(host, **asdict(handover.excluded[host]))
         if handover.totals is not None:
             write_note(self._lives / lost_time.FILE, handover.totals)
 
@@ -137,7 +145,9 @@ class Continuity:
     def _upload(self, handover: Handover) -> None:
         # Writing would create the folder, and so hide that its volume is not mounted.
         if (self._place / f"job-{self._job_id}.json").exists():
-            write_note(self._file(self._job_id), handover)
+            hosts = HostRecords(self._lives.parent).all
+            excluded = {host: record for host, record in hosts.items() if record.excluded_by}
+            write_note(self._file(self._job_id), replace(handover, excluded=excluded))
 
     def _rotate(self, head: Head) -> None:
         """Delete obsolete checkpoints, and then the notes that every later start would read for nothing."""

@@ -60,6 +60,8 @@ class History(msgspec.Struct, frozen=True):
     base:      the checkpoint from which a launcher without a store has continued the job
     launcher:  the host of the launcher, until that ends or has recorded why it will
     ending:    of the latest launch; releases up to 0.10 record none, and drop that of an earlier launch
+    stop:      the step after which an operator has told the job to stop, until it has; or else 0
+    lost_stop: such a step that the store of this launcher has yet to learn
     """
 
     began: float
@@ -70,6 +72,8 @@ class History(msgspec.Struct, frozen=True):
     launcher: str = ""
     launches: int = 0
     ending: Ending | None = None
+    stop: Step = 0
+    lost_stop: Step = 0
 
     @property
     def newest_save(self) -> Save | None:
@@ -150,8 +154,11 @@ class HistoryKeeper:
         # A run with other settings begins from a checkpoint that its own head does not list.
         earlier = filter(None, (history.base, *history.saves))
         base = next((save for save in earlier if save.step == head.chain[0].step), None)
-        if (saves, base) != (history.saves, history.base):
-            self.current = replace(history, saves=saves, base=base)
+        stop = head.until if head.steering.goal is not None and not head.finished else 0
+        is_lost = not (stop or head.finished or 0 < head.goal <= history.lost_stop)
+        seen = replace(history, saves=saves, base=base, stop=stop, lost_stop=history.lost_stop * is_lost)
+        if seen != history:
+            self.current = seen
 
     def _stored_saves(self, head: Head) -> dict[str, Save]:
         """Read the times of checkpoints that no launcher has noted."""

@@ -8,6 +8,7 @@ Nothing here waits for a process, so one that hangs in the kernel delays only it
 
 from __future__ import annotations
 
+import contextlib
 import math
 import signal
 import time
@@ -27,9 +28,11 @@ from ftruntime.observe.holdup import Activity, prompt_line
 from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, spares_report
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import Timeouts
+from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Position, Replica, Step
 from ftruntime.protocol.leaving import GROWS
+from ftruntime.protocol.steering import stop
 from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.step_count import StepCount
 from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
@@ -794,6 +797,10 @@ class Launcher:
                         if member.replica in self._replicas:
                             self._replicas[member.replica].ordered = None
                 self._follow_orders(before, change.head)
+            if step := self.history.current.lost_stop:  # at each head, since a commit may come first
+                with contextlib.suppress(ConfigError):
+                    told = stop(change.head, step if step > change.head.end.step else None)
+                    self._ask(s.Cas(*change.head.order, told))
         elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
             self._lease_changed(self._replicas[change.member.replica], change)
         elif isinstance(change, s.RecordChanged):

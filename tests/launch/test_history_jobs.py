@@ -14,6 +14,7 @@ from click.testing import CliRunner
 
 from emulator.workers.ports import free_port
 from fthsdp.cli import main
+from ftruntime.launch.nodes.host_records import HostRecords
 from tests.processes import Processes
 from tests.stores.served import TOKEN
 
@@ -122,3 +123,29 @@ def test_a_loss_spike_is_undone_from_a_launch_with_an_empty_disk(tmp_path):
         *earlier, _ = trained(job)
         assert launch(9, *options)["saved"]["step"] == 9 and os.path.exists(options[-1])
         assert set(trained(job)[-3:]).isdisjoint(earlier), "steps 1 to 6 are kept, and 7 to 9 skipped"
+
+
+@pytest.mark.timeout(900)
+def test_a_launch_with_an_empty_disk_keeps_an_order_to_stop_and_an_excluded_host(tmp_path):
+    run, place = tmp_path / "run", tmp_path / "volume"
+    (tmp_path / "until").write_text("10000")
+    with closing(Processes(tmp_path)) as job:
+        job.patience_s = 300.0
+
+        def launch():
+            shutil.rmtree(run, ignore_errors=True)
+            return job.fthsdp("launch", "--replicas=1", "--checkpoints", place, "--", SCRIPT)
+
+        first = launch()
+        job.until(lambda: len(trained(job)) > 3)
+        HostRecords(run).write("broken", excluded_by="operator")
+        goal = len(trained(job)) + 20
+        assert fthsdp("tell", run, "stop", goal).exit_code == 0
+        job.until(lambda: f'"stop":{goal}' in "".join(map(Path.read_text, place.glob("history-*.json"))))
+        first.terminate()
+        job.exit_status(first)
+        assert status(tmp_path)["step"] < goal
+        assert job.exit_status(launch()) == 0, job.output
+        assert status(tmp_path)["step"] == goal and HostRecords(run)["broken"].excluded_by == "operator"
+        (tmp_path / "until").write_text(str(goal + 2))
+        assert job.exit_status(launch()) == 0 and status(tmp_path)["step"] == goal + 2, job.output
