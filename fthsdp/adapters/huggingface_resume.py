@@ -52,10 +52,10 @@ class ResumedTrainer(Trainer):
 
 class Resume:
     """What the transformers ``trainer`` was ``given`` as ``resume_from_checkpoint``. ``loaded`` is called
-    with the step if the job begins with the files of that checkpoint. Raises ConfigError."""
+    with its trainer_state.json if the job begins with the files of that checkpoint. Raises ConfigError."""
 
     @final_refusals()
-    def __init__(self, trainer: Any, given: Any, loaded: Callable[[int], None]) -> None:
+    def __init__(self, trainer: Any, given: Any, loaded: Callable[[dict[str, Any]], None]) -> None:
         self._trainer = trainer
         self._loaded = loaded
         output_dir = Path(trainer.args.output_dir).resolve()
@@ -138,7 +138,7 @@ class Resume:
         trainer._load_optimizer_and_scheduler(str(checkpoint))
         if trainer.accelerator.scaler is not None:
             trainer._load_scaler(str(checkpoint))
-        self._loaded(self._state["global_step"])
+        self._loaded(self._state)
 
 
 def _complete(given: Any, output_dir: Path) -> Path | None:

@@ -1,5 +1,6 @@
 """An ordinary job that the last release has begun continues on this source, to its stock run's weights."""
 
+import re
 import subprocess
 
 import pytest
@@ -28,9 +29,9 @@ def released_source(tmp_path_factory):
 def test_a_job_of_the_last_release_continues(name, released_source, tmp_path):
     with ConvertedJob(name, 1, tmp_path / "converted") as job:
         saved = job.begin_with_source(released_source, 3)
-        assert saved >= 2  # the third step may not have been committed
+        assert saved >= max(rows_by_step(job.folder)) >= 2  # a step begins when the one before is committed
         job.launch()
-        assert f"resumes from step {saved}\n" in job.output
+        assert re.search(rf"(resumes from|continues at) step {saved}\b", job.output)
         job.finish()
     run_stock(name, 1, tmp_path / "stock")
     assert rows_by_step(job.folder) == rows_by_step(tmp_path / "stock")

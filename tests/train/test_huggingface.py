@@ -87,6 +87,7 @@ def test_weights_logs_callbacks_and_checkpoints_equal_those_of_the_stock_trainer
     (stock, expected, stock_events), (tolerant, result, events) = runs
     assert_equal_weights(tolerant.model, stock.model)
     assert events == stock_events
+    assert tolerant.state.total_flos == pytest.approx(stock.state.total_flos) != 0
     assert (result.global_step, result.training_loss) == pytest.approx(expected[:2], rel=1e-5)
     for key in ("loss", "grad_norm", "learning_rate", "eval_loss"):
         curves = [
@@ -103,6 +104,34 @@ def test_weights_logs_callbacks_and_checkpoints_equal_those_of_the_stock_trainer
         assert_equal_weights(
             *(load(tmp_path / name / f"checkpoint-{step}") for name in ("stock", "tolerant"))
         )
+
+
+class CountsTokens(transformers.Trainer):
+    """Counts as TRL's trainers do."""
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self._total_train_tokens, self._metrics = 0, {"train": {}}
+
+    def compute_loss(self, model, inputs, *args, **kwargs):
+        self._total_train_tokens += inputs["input_ids"].numel()
+        self._metrics["train"]["num_tokens"] = [self._total_train_tokens]
+        return super().compute_loss(model, inputs, *args, **kwargs)
+
+    def log(self, logs, *args):
+        super().log(logs | {name: last for name, (last,) in self._metrics["train"].items()}, *args)
+
+
+def test_the_counts_of_tokens_and_flos_cover_a_resumed_job_and_leave_out_warm_ups(tmp_path):
+    stock = trainer_of(CountsTokens, tmp_path / "stock", save_steps=4)
+    stock.train()
+    trainer_of(fault_tolerant(CountsTokens), tmp_path / "job", save_steps=4).train()
+    await_storage()
+    shutil.rmtree(tmp_path / "job/checkpoint-12")
+    resumed = trainer_of(fault_tolerant(CountsTokens), tmp_path / "job", save_steps=4)
+    resumed.train(resume_from_checkpoint=True)
+    counts = [[entry["num_tokens"] for entry in one.state.log_history] for one in (resumed, stock)]
+    assert counts[0] == counts[1] and resumed.state.total_flos == pytest.approx(stock.state.total_flos)
 
 
 class OwnStep(transformers.Trainer):
