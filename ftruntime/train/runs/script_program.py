@@ -63,7 +63,8 @@ WRITTEN: Final = b"\0"  # stands for the content of a file that the script write
 WORLD_SIZE: Final = ("get_world_size", "world_size", "num_processes")  # of torch, Fabric and Accelerate
 # These are no code of the script, also if they are installed as editable.
 FRAMEWORKS: Final = tuple(
-    f"{name}/" for name in "torch torchtitan megatron transformers accelerate emulator conformance".split()
+    f"{name}/"
+    for name in "torch torchtitan megatron transformers trl peft accelerate emulator conformance".split()
 )
 MOST_FILE_BYTES: Final = 1 << 20
 MOST_PARTS: Final = 64  # of a sketch, which keeps it at 4 kB
