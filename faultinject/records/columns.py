@@ -21,7 +21,7 @@ REQUIRED = ("time", "host", "cause")
 _NAMES = {
     "time": (
         "time, timestamp, datetime, date time, failure time, event time, start time, start, started, "
-        "started at, failed at, date"
+        "started at, failed at, starttime, timestart, time start, date"
     ),
     "host": (
         "host, hostname, host name, node, node name, nodename, node id, host id, server, machine, instance"
@@ -32,7 +32,7 @@ _NAMES = {
     ),
     "end": (
         "end, end time, ended, ended at, fixed, fixed at, repaired, repaired at, resolved at, recovered at, "
-        "restored at"
+        "restored at, endtime, timeend, time end"
     ),
     "repair": "repair, repair time, time to repair, downtime, down time, outage",
     "state": "event type, event, state, status, action, type, kind, transition, phase",

@@ -16,13 +16,13 @@ import msgspec
 
 from ..cause_names import EFFECTS, NEED_REPAIR, UNKNOWN, Effect, Reading, read_cause
 from ..errors import ScheduleError, shown
-from . import kernel_log, kubernetes, slurm
-from .columns import find_columns, header_names, rows_of
+from . import kernel_log, kubernetes, slurm, slurm_nodes
+from .columns import USUAL, find_columns, header_names, rows_of
 from .host_lists import EVERY_HOST, hosts_in
 from .pauses import without_pauses
 from .repairs import HostFailure, Paired, paired
 from .rows import Hints, Row, RowFilter, listed, printable
-from .table import Table, find_table, likely_header, objects, table_of, text_of
+from .table import Table, find_table, likely_header, objects, places_of, table_of, text_of
 from .times import read_duration, read_times
 
 MOST_EVENTS = 1_000_000
@@ -31,7 +31,11 @@ SAME_FAILURE_SECONDS = 600.0
 MOST_CAUSES = 200  # The rarest causes beyond this number are only counted.
 MOST_UNDATED = 0.05  # If a larger share of the failures has no time, the others do not show the rate.
 NO_HINTS = Hints()
-_DMESG = re.compile(r"\s*\[(?: *\d+\.\d+\] |[A-Z][a-z]{2} )")  # It begins with "[", as JSON does.
+_DMESG = re.compile(r"\s*\[(?: *\d+\.\d+\] |[A-Z][a-z]{2} )")
+FORMATS = (
+    "a table with a time, a host and a cause, the output of sacct, sacctmgr show event or kubectl, "
+    "slurmctld.log, or a kernel log"
+)
 
 
 class Event(msgspec.Struct, frozen=True, array_like=True):
@@ -69,7 +73,8 @@ class CauseCount(msgspec.Struct, frozen=True):
 class Found(msgspec.Struct, frozen=True, kw_only=True):
     """Reports how a failure log was read: its format, its columns, and what became of its rows.
 
-    kind:      the format: "table", "sacct", "Kubernetes events" or "kernel log"
+    kind:      the format: "table", "sacct", "sacctmgr events", "slurmctld.log", "Kubernetes events" or
+               "kernel log"
     columns:   for a table, the columns that were used in each role
     rows:      the number of rows below the header. Each is counted in one of ``failures``, ``filtered``
                (removed by the user's filter), ``others`` (not a failure), ``undated``, ``ends`` (marks the
@@ -122,7 +127,8 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
         caused = [row for row in log.rows if row.cause]
         rows = _for_each_host(caused) if log.kind == "table" else caused
         dated = _dated(rows, times, log)
-        pairs = _paired(dated, hints)
+        is_of_nodes = log.kind in (slurm_nodes.LOG, slurm_nodes.EVENTS)
+        pairs = slurm_nodes.outages(dated) if is_of_nodes else _paired(dated, hints)
     except ScheduleError as error:
         joint = ", " if str(error).startswith("line") else ": "
         raise ScheduleError(f"{path}{joint}{error}") from None
@@ -143,7 +149,7 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
         failures=len(events),
         others=len(log.rows) - len(caused) + len(pairs.failures) - len(struck),
         undated=len(rows) - len(dated),
-        repeated=len(struck) - len(kept),
+        repeated=len(struck) - len(kept) + pairs.merged,
         first=_date(kept[0].seconds),
         days=events[-1].seconds / 86_400,
         hosts=len({event.host for event in events}),
@@ -160,9 +166,10 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
 
 def _parse(text: str, hints: Hints, row_filter: RowFilter) -> _Log:
     """Recognise the format, and return the rows that pass the filter. Raises ScheduleError."""
-    found = None if _DMESG.match(text) else objects(text)
-    if found is not None:
+    if (found := objects(text)) is not None:
         return _from_objects(found, hints, row_filter)
+    if table := find_table(text, slurm_nodes.TABLE):
+        return _from_node_events(table, hints, row_filter)
     if table := find_table(text, header_names(hints.columns)):
         return _from_table(table, hints, row_filter)
     if table := find_table(text, slurm.TABLE):
@@ -171,13 +178,36 @@ def _parse(text: str, hints: Hints, row_filter: RowFilter) -> _Log:
         return _Log("Kubernetes events", row_filter.rows(events), {"time": ["LAST SEEN (seconds)"]})
     if kernel_log.is_kernel_log(text):
         return _Log("kernel log", row_filter.rows(kernel_log.rows_of(text)), {})
-    names, line = likely_header(text)
-    if any(word in slurm.STATES for name in names for word in name.split()):
-        raise ScheduleError(f"sacct printed no names of columns; run {slurm.COMMAND}")
+    if slurm_nodes.is_log(text):
+        return _from_controller(slurm_nodes.log_rows(text), row_filter)
     if _DMESG.match(text) or " kernel: " in text[:10_000]:
         raise ScheduleError("this kernel log has no Xid line; name one that has")
+    if any(word in slurm.STATES for word in re.split(r"[\s|,;]+", text.lstrip().partition("\n")[0])):
+        raise ScheduleError(f"sacct printed no names of columns; run {slurm.COMMAND}")
+    if (header := likely_header(text)) is None:
+        raise ScheduleError(f"its format is not known; name {FORMATS}")
+    names, line = header
+    if any(map(slurm_nodes.FAILED_STATE.fullmatch, names)) or "Cluster Registered TRES" in names:
+        raise ScheduleError(f"sacctmgr printed no names of columns; run {slurm_nodes.EVENTS_COMMAND}")
     find_columns(names, line, hints.columns)  # This raises the error that lists the columns.
     raise ScheduleError(f"line {line}: no table was found; separate its cells by commas, semicolons or tabs")
+
+
+def _from_node_events(table: Table, hints: Hints, row_filter: RowFilter) -> _Log:
+    columns = hints.columns
+    if columns.cause is None and not any(places_of(table.names, name) for name in USUAL["cause"]):
+        columns = msgspec.structs.replace(columns, cause=())
+    if columns.repair is None and "Duration" in table.names and "TimeEnd" not in table.names:
+        columns = msgspec.structs.replace(columns, repair="Duration")
+    log = _from_table(table, msgspec.structs.replace(hints, columns=columns), row_filter)
+    return _Log(slurm_nodes.EVENTS, list(slurm_nodes.event_rows(log.rows)), log.columns)
+
+
+def _from_controller(rows: list[Row], row_filter: RowFilter) -> _Log:
+    """Filter only the failures, since a filter by cause would otherwise remove every return."""
+    rows = _for_each_host(rows)
+    failures = row_filter.rows([row for row in rows if row.states == (slurm_nodes.OUT,)])
+    return _Log(slurm_nodes.LOG, failures + [row for row in rows if row.states != (slurm_nodes.OUT,)], {})
 
 
 def _from_objects(found: list[Any], hints: Hints, row_filter: RowFilter) -> _Log:

@@ -38,12 +38,14 @@ class Paired:
 
     state:  the index in ``HostFailure.states`` of the cell that marked the end rows. An index beyond that
             list means that the cause marked them
+    merged: the rows that continue an earlier failure
     """
 
     failures: list[HostFailure]
     ends: int = 0
     state: int = 0
     unmatched: int = 0
+    merged: int = 0
 
 
 def paired(rows: Sequence[HostFailure], end_values: Sequence[str]) -> Paired:

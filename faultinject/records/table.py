@@ -32,6 +32,8 @@ _UNPACK: dict[bytes, Callable[[Any], Any]] = {
     b"BZh": bz2.open,
 }
 
+_LIKE_JSON = re.compile(r"""[\s\[]*(?:\{\s*(?:["'}]|$)|$)""")  # unlike "[2026-01-31] text" or "{title}"
+
 Cells = Sequence[str]
 
 
@@ -105,12 +107,16 @@ def column_list(names: Sequence[str]) -> str:
     return f"the columns are {', '.join(map(shown, names[:MOST_LISTED])) or 'missing'}{more}"
 
 
-def likely_header(text: str) -> tuple[list[str], int]:
+def likely_header(text: str) -> tuple[list[str], int] | None:
     """Guess a table's header for an error message, and return (column names, line number). The guess is the
-    first line with the most cells."""
-    lines = enumerate(text[: 2**20].split("\n")[:HEADER_LINES], 1)
-    split = [(_split(line, separator), number) for number, line in lines for separator in SEPARATORS]
-    return max(split, key=lambda found: sum(map(bool, found[0])))
+    first line with the most cells. Return None if most lines after it have no such separator."""
+    lines = text[: 2**20].split("\n")[:HEADER_LINES]
+    split = [
+        (_split(line, mark), number, mark) for number, line in enumerate(lines, 1) for mark in SEPARATORS
+    ]
+    names, number, separator = max(split, key=lambda found: sum(map(bool, found[0])))
+    separated = [separator in line for line in lines[number - 1 :] if line.strip()]
+    return (names, number) if 2 * sum(separated) > len(separated) else None
 
 
 def find_table(text: str, known: Sequence[frozenset[str]]) -> Table | None:
@@ -183,7 +189,7 @@ def _cut(line: str, spans: Sequence[tuple[int, int]]) -> list[str]:
 
 def objects(text: str) -> list[Any] | None:
     """Return the values of a JSON or JSON Lines text, or None for other text. Raises ScheduleError for broken
-    JSON."""
+    JSON, which begins like an object or a list of objects."""
     if not text.lstrip().startswith(("{", "[")):
         return None
     try:
@@ -192,7 +198,7 @@ def objects(text: str) -> list[Any] | None:
         raise ScheduleError("its JSON is nested too deeply; save a flat list of objects") from None
 
 
-def _decoded_json(text: str) -> list[Any]:
+def _decoded_json(text: str) -> list[Any] | None:
     try:
         found = msgspec.json.decode(text)
         return found if isinstance(found, list) else [found]
@@ -200,6 +206,8 @@ def _decoded_json(text: str) -> list[Any]:
         try:
             return [msgspec.json.decode(line) for line in text.split("\n") if line.strip()]
         except msgspec.DecodeError:
+            if not _LIKE_JSON.match(text):
+                return None
             raise ScheduleError(f"is no JSON: {error}; save it again") from None
 
 

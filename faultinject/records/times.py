@@ -129,6 +129,10 @@ def read_duration(cell: Cell, name: str) -> float | None:
     line, text = cell
     if text.lower() in _NONE:
         return None
+    if clock := re.fullmatch(r"(?:(\d{1,5})-)?(\d{1,5}):(\d\d):(\d\d)", text):  # Slurm puts the days first.
+        return sum(
+            int(count) * size for count, size in zip(clock.groups("0"), (DAY, 3600, 60, 1), strict=True)
+        )
     match = re.fullmatch(r"(\d{1,12}(?:[.,]\d+)?(?:e[+-]?0?\d{1,2})?)\s*([a-zµ]*)", text.lower())
     unit = unit_in(match[2] or name) if match else ""
     if match is None or not unit:
