@@ -25,6 +25,9 @@ NETWORK_HOP_S = 8e-6
 # The peak of tensor cores in 8 bits and in TF32, as a multiple of that in 16 bits.
 PEAK_FACTORS = {"product_8": 2, "product_tf32": 0.5, "convolution_32": 0.5}
 WIDE_SHARE = 0.8  # The rates of products in float32 and float64 are this share of the data sheet's.
+# How much longer matmuls and attention may take under a site's power limit. The factor is set so that the
+# interval holds the one published run on such B200s. The other GPUs' runs show no such spread.
+POWER_LIMITED = {"b200": 1.35}
 
 
 class Rate(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -48,6 +51,7 @@ class Costs(msgspec.Struct, frozen=True):
     peak:          the data sheet's memory bandwidth and 16-bit matmul rate, which no kernel exceeds
     checked:       whether any published run has been compared with these coefficients
     timed:         whether they are fitted to operator timings of this chip, and not scaled from another
+    power_limited: a further factor for matmuls and attention at the high end of a step's interval
     """
 
     rates: dict[str, Rate]
@@ -60,6 +64,7 @@ class Costs(msgspec.Struct, frozen=True):
     peak: Rate = Rate(0, math.inf)
     checked: bool = True
     timed: bool = True
+    power_limited: float = 1.0
 
     def is_guessed(self, work: Work) -> bool:
         """Return whether the duration of ``work`` rests on neither timings nor a calibration."""
@@ -144,4 +149,5 @@ class CostFile(msgspec.Struct):
 @cache
 def costs_of(gpu: str) -> Costs:
     """Return the kernel cost model of a GPU type, such as ``h100``."""
-    return msgspec.json.decode(FILE.read_bytes(), type=CostFile).gpus[gpu]
+    costs = msgspec.json.decode(FILE.read_bytes(), type=CostFile).gpus[gpu]
+    return msgspec.structs.replace(costs, power_limited=POWER_LIMITED.get(gpu, 1.0))

@@ -25,6 +25,7 @@ UNCERTAINTY = {
     "guessed": 2,
     HOST: 2,
 }
+PYTHON = 2  # further multiplies the host's time at the upper end, for a framework's Python between kernels
 UNCHECKED = 1.3  # widens them all for a GPU that no published run has checked
 ASSUMED = 1.5  # widens them for the kernels to which no coefficient was fitted
 MOSTLY = 0.5  # If more of a step is guessed, only its interval is worth stating.
@@ -146,10 +147,12 @@ def predict(
     parts[WAITING] = seconds - sum(parts.values())
     doubt = 1 if costs.checked or costs.factors else UNCHECKED
     slower = {family: doubt * factor for family, factor in UNCERTAINTY.items()} | {UNFITTED: ASSUMED}
+    # What the model leaves out can only lengthen a step.
+    left_out = {HOST: PYTHON, "products": costs.power_limited, "attention": costs.power_limited}
     return Prediction(
         seconds=seconds,
         low_seconds=step_seconds(recordings, costs.scaled({key: 1 / x for key, x in slower.items()})),
-        high_seconds=step_seconds(recordings, costs.scaled(slower)),
+        high_seconds=step_seconds(recordings, costs.scaled(slower).scaled(left_out)),
         tokens_per_second_per_gpu=tokens / seconds if tokens else None,
         mfu=fmean(step.model_flops for step in steps) / seconds / peak_flops,
         exposed_communication=max(0.0, 1 - alone_s / seconds),

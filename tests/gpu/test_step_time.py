@@ -249,10 +249,11 @@ def test_the_published_runs_are_predicted_as_well_as_the_manual_says():
     errors = {
         run.name: abs(predicted_seconds(run, costs_of(run.gpu)) / run.step_seconds - 1) for run in judged
     }
-    for run in (run for run in judged if run.blind):
-        step = predict(published.recordings(run.name), costs_of(run.gpu), MODELS[run.gpu].peak_flops)
-        assert errors.pop(run.name) < 0.42 and step.mostly_guessed
-        assert step.low_seconds < run.step_seconds < step.high_seconds
+    for run in judged:
+        costs = run.on_network(costs_of(run.gpu))
+        step = predict(published.recordings(run.name), costs, MODELS[run.gpu].peak_flops)
+        assert step.low_seconds < run.step_seconds < step.high_seconds, run.name
+        assert not run.blind or (errors.pop(run.name) < 0.42 and step.mostly_guessed)
     convolutions = [errors.pop(run.name) for run in judged if run.program == "convnet" and not run.blind]
     assert len(convolutions) >= 5 and max(convolutions) < 0.2
     assert errors.pop("megatron-small-gpt-pp2") < 0.6  # Python, which is not timed, sets its pace.
