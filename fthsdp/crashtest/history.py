@@ -62,10 +62,10 @@ class View:
     def add(self, update: Update) -> None:
         """Add a rank's record, or merge that of a further optimizer into it."""
         first = self.updates.setdefault(update.position, update)
-        if first is not update:
-            for part in ("weights", "optimizer", "gradients", "rates"):
-                for name, value in getattr(update, part).items():
-                    getattr(first, part).setdefault(name, value)
+        for kept, further in ((first, update), (first.after, update.after)):
+            for part in ("weights", "optimizer", "gradients", "rates") if kept and further else ():
+                for name, value in getattr(further, part).items():
+                    getattr(kept, part).setdefault(name, value)
         self._tensors.clear()
 
     @property
@@ -82,7 +82,7 @@ class View:
 
     @cached_property
     def after(self) -> View:
-        """The state in which a Trainer's update has left the replica."""
+        """The state in which the update has left the replica."""
         view = View()
         for position, update in self.updates.items():
             view.updates |= {position: update.after} if update.after else {}

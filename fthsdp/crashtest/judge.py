@@ -16,6 +16,7 @@ import copy
 import dataclasses
 import math
 import re
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -27,25 +28,27 @@ from typing import Final
 from faultinject import vocabulary as v
 from ftruntime.compiled import ROOT
 from ftruntime.launch.ranks.error_output import ERROR_LINE
-from ftruntime.observe import short
 from ftruntime.observe.activity import LIBRARY_FOLDERS
 from ftruntime.observe.messages import PREFIX
+from ftruntime.observe.stderr import plain
 from ftruntime.script_saves._names import kind_of_file
 
 from ..cli import SHADOWED
 from . import compare, noise, restarts, samples
 from .averages import moving_averages
-from .checkpoints import exported_weights, exports, has_content, saves_optimizer
+from .checkpoints import exports, has_content, saves_optimizer
 from .compare import Comparison, scheduled_rate_differs
-from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway, describe
-from .history import History, Step, Whole, history_of
+from .exports import Exports
+from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway
+from .history import History, Step, history_of
 from .records import AWAITED_STEPS, Ended, FailedTrial, Raced, Saved, Struck, Update, Wrote
-from .restores import Restores, overwritten_values, replicas_differ
+from .restores import PlainRestores, Restores, overwritten_values, replicas_differ
 from .run import Run
 from .sums import wrong_sums
 
 FRAME: Final = re.compile(r'File "(.+?)", line (\d+)')
 PLACED: Final = re.compile(r"(.*)( \([^()]+, line \d+\))")  # a refusal, which has no traceback
+ERROR_CHARACTERS: Final = 2000  # more than any refusal has, whose remedy comes last
 LOST: Final = "the steps that were lost"
 _OBSCURED: Final = "a difference, rounding noise, a skipped update or a kill has hidden their gradients"
 # A launched job must survive every other fault without a new submission.
@@ -92,10 +95,14 @@ def last_error(run: Run) -> str:
     errors = [found[1] for line in lines if (found := ERROR_LINE.match(line))]
     own = [error for error in errors if "ChildFailedError" not in error]  # torchrun's says nothing
     if not own:
-        return short((lines or ["it printed nothing"])[-1])
+        return _shortened((lines or ["it printed nothing"])[-1])
     if placed := PLACED.fullmatch(own[-1]):
-        return short(placed[1]) + placed[2]
-    return short(own[-1]) + _line_of_script(lines, own[-1])
+        return _shortened(placed[1]) + placed[2]
+    return _shortened(own[-1]) + _line_of_script(lines, own[-1])
+
+
+def _shortened(line: str) -> str:
+    return textwrap.shorten(plain(line), ERROR_CHARACTERS, placeholder="…")
 
 
 def _line_of_script(lines: list[str], error: str) -> str:
@@ -151,9 +158,10 @@ class Judge:
         self.saves_optimizer = saves_optimizer(undisturbed.records)
         self._tolerance = tolerance
         self._exports = exports(undisturbed.records, undisturbed.folder)
-        self._exported = _last_exports(undisturbed, self.expected)
+        self._exported = Exports(undisturbed, self.expected, self.tolerance(self._may_reorder()))
         steps = self.expected.steps
         self._averages = moving_averages(steps)
+        self._plain_restores = PlainRestores([] if self.expected.trainer else steps, self._averages)
         self._harmless: set[str] = set()  # as earlier runs have shown
         paths: set[str] = set()
         for step in steps:
@@ -172,10 +180,7 @@ class Judge:
         unsteady = self.leeway.unsteady | frozenset(noise.unrepeatable(self.expected.steps, steps))
         self.leeway = dataclasses.replace(self.leeway, unsteady=unsteady)
         self._exports &= exports(second.records, second.folder)
-        again = _last_exports(second, history)
-        self._exported = {
-            path: one if one == again.get(path) else None for path, one in self._exported.items()
-        }
+        self._exported.learn_from(second, history)
         if self._tolerance is None:
             comparison = self._comparison(self.expected.steps, UNDISTURBED)
             comparison.differences(steps)
@@ -185,8 +190,7 @@ class Judge:
     @property
     def unjudged_exports(self) -> list[str]:
         """The names of the weight files that the fault-free run exports, but that no case can compare."""
-        paths = (path for path, one in self._exported.items() if one is None or self.expected.is_elastic)
-        return sorted({Path(path).name for path in paths})
+        return self._exported.unjudged
 
     def tolerance(self, other_order: bool) -> float:
         """Return the relative tolerance. ``other_order`` says that the run may sum in a different order."""
@@ -238,10 +242,14 @@ class Judge:
         findings += _each_once(
             chain(self._unequal_bits(run, history, held), self._differences(run, history, held))
         )
+        if history.trainer is None and not history.is_elastic:
+            findings = _with_restores(
+                findings, self._plain_restores.findings(history, run.records, self.leeway)
+            )
         findings += _not_finite(run, history)
         findings += self._bad_end(run, history)
-        explains_exports = findings or history.is_elastic or run.submissions[-1].cut
-        exported = [] if explains_exports else list(self._export_differences(run, history))
+        comparable, why_no_more = _comparable_steps(run, history, self.expected.steps)
+        exported = [] if findings or why_no_more else list(self._exported.differences(run, history))
         findings += [Finding(Aspect.EXPORTS, None, problem) for problem in exported if problem]
         findings += [Finding(Aspect.OPERATOR, None, problem) for problem in told if problem]
         for finding in dict.fromkeys([*_races(run), *findings]):
@@ -253,7 +261,6 @@ class Judge:
         verdict.exercised.update({aspect: len(steps & set(recovered)) for aspect, steps in held.items()})
         restarted = set(filter(_follows_restart, recovered))
         verdict.after_restart.update({aspect: len(steps & restarted) for aspect, steps in held.items()})
-        comparable, why_no_more = _comparable_steps(run, history, self.expected.steps)
         for step in set(recovered) - held[Aspect.GRADIENTS]:
             verdict.uncompared[_OBSCURED if step in comparable else why_no_more] += 1
         verdict.exercised[Aspect.LOSS] = losses.count("")
@@ -399,26 +406,6 @@ class Judge:
 
     # -- the end -------------------------------------------------------------------------------
 
-    def _export_differences(self, run: Run, history: History) -> Iterator[str | None]:
-        """Compare each file of exported weights with the fault-free run's file. Yield a description of the
-        difference, "" if the files are equal, or None if this run's weights were not observed. This catches
-        wrong weights that a job loads after its last save, which no recorded update would show."""
-        tolerance = self.tolerance(self._may_reorder())
-        written = exported_weights(run.records, run.folder)
-        last = _last_exports(run, history)
-        elsewhere = [one for path, one in last.items() if one and path not in self._exported]
-        for path, theirs in self._exported.items():
-            if theirs is None:
-                continue
-            mine = written.get(path)
-            # A script that saves into two places in turn may end in the other one after a restart.
-            candidates = filter(None, [mine] if path in last else [mine, *elsewhere])
-            if any(one.distance(theirs) <= tolerance * theirs.norm for one in candidates):
-                yield ""
-            else:
-                subject = f"the content of {Path(path).name}"
-                yield describe(subject, mine, theirs, UNDISTURBED).text if mine else None
-
     def _bad_end(self, run: Run, history: History) -> Iterator[Finding]:
         if why := why_unfinished(run):
             yield Finding(Aspect.END, None, why)
@@ -447,11 +434,6 @@ class Judge:
             if (kind_of_file(path.parent), path.name) not in left:
                 text = f"the job ends without {path.name}, which {UNDISTURBED} writes after its last step"
                 yield Finding(Aspect.END, None, text)
-
-
-def _last_exports(run: Run, history: History) -> dict[str, Whole | None]:
-    """Return the weights that the run has exported after its last step, by path."""
-    return exported_weights(run.records[history.steps[-1].place :] if history.steps else [], run.folder)
 
 
 def _recovered_steps(run: Run, history: History) -> list[Step]:
@@ -539,6 +521,21 @@ def _each_once(findings: Iterator[Finding]) -> Iterator[Finding]:
         if not names <= seen:
             yield finding
         seen |= names
+
+
+def _with_restores(findings: list[Finding], of_restores: Iterator[Finding]) -> list[Finding]:
+    """Add those ``of_restores`` that name a further value, each ahead of the findings that it may explain."""
+    merged = list(findings)
+    for new in of_restores:
+        named = {name for each in merged if each.aspect is new.aspect for name in each.names}
+        if named.isdisjoint(new.names):
+            later = (at for at, each in enumerate(merged) if _order_of(each) > _order_of(new))
+            merged.insert(next(later, len(merged)), new)
+    return merged
+
+
+def _order_of(finding: Finding) -> tuple[int, int]:
+    return -1 if finding.step is None else finding.step, list(Aspect).index(finding.aspect)
 
 
 def _not_finite(run: Run, history: History) -> Iterator[Finding]:

@@ -38,7 +38,7 @@ def unshared(steps: Sequence[Step]) -> Iterator[str]:
             for part in parts if view.is_complete else ():
                 yield from _unequal(part, view, step.view)
     for before, step in pairwise(steps):
-        if before.view.after.updates:
+        if before.view.first.shares and before.view.after.updates:  # only a Trainer's has them
             yield from _unequal("objects", step.view, before.view.after)
 
 

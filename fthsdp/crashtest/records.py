@@ -26,6 +26,7 @@ SKETCH: Final = 8  # numbers in the sketch of a tensor
 RESTORED: Final = "restore.done"  # the point at which a job has loaded its checkpoint
 SAVING: Final = "checkpoint.save"  # the point before each file operation of a save
 SAVED: Final = "checkpoint.saved"
+AFTER_LOOP: Final = 1 << 62  # in place of the step of an export
 TORCH_GENERATOR: Final = "torch's random generator"
 
 Range: TypeAlias = tuple[int, int, int]  # stream, start and count of samples in the ledger
@@ -39,7 +40,7 @@ class ProbeSettings:
     work:       the scratch copy of the user's folder, in which the job runs
     faults:     the faults to inject, as they are written in a schedule
     steps:      the number of steps after which the job is stopped
-    aligned:    read data in order and seed from its content, so that two different scripts can be compared
+    aligned:    shuffle and seed in a fixed way, so that two different scripts can be compared
     seed:       the seed of the global random generators; a script's own seeds override it
     saved_step: the number of updates in the newest checkpoint of a job without a Trainer
     known:      maps a digest of a rank's weights to the step that began with them in the undisturbed job
@@ -47,6 +48,7 @@ class ProbeSettings:
     grouped:    optimizers that step once each count as one update, even with backward passes between them
     last_step:  the number of steps after which the undisturbed job ended by itself, or 0
     awaits_returns: a Trainer trains two steps without a replica that has died, and then waits for its start
+    haste:      the factor by which a Trainer's timeouts are shortened
     """
 
     folder: str
@@ -63,6 +65,7 @@ class ProbeSettings:
     grouped: bool = True
     last_step: int = 0
     awaits_returns: bool = False
+    haste: float = 1.0
 
 
 class Summary(NamedTuple):
@@ -102,6 +105,7 @@ class Configured(Record):
     hooks:            when the script's hooks run: "before" or "after" an update. The check of learning rates
                       needs this, because a hook may change the rates
     rounds_sums:      whether the Trainer's all-reduce rounds the gradients to 16 bits
+    has_epochs:       whether its data is a dataset or a stream, and not made by a function
     """
 
     replicas: int
@@ -112,6 +116,7 @@ class Configured(Record):
     hooks: tuple[str, ...] = ()
     rounds_sums: bool = False
     on_cpu: bool = True
+    has_epochs: bool = False
 
 
 @dataclass(kw_only=True)
@@ -199,7 +204,9 @@ class Update(Record):
     copies:      the script's tensors that have the shape of a parameter, by the path that leads to them
     sums:        the buckets that a Trainer has got from the all-reduce
     mean:        the actual and the expected norm of the gradients that the Trainer set from ``sums``
-    after:       a Trainer's state after the update, which is what it saves and gives to other replicas
+    after:       the state after the update, which a Trainer saves and gives to other replicas. Of any other
+                 job, it has only the weights and the optimizer state
+    epoch:       the epoch of a Trainer's step
     elastic:     a library such as torchft numbers the steps, and who trains a step varies between runs
     draws:       this process has drawn from torch's random generator while it trained
     coarse:      the job computes, sums or updates in 16 bits or fewer
@@ -225,6 +232,7 @@ class Update(Record):
     sums: list[Summary] = field(default_factory=list)
     mean: tuple[float, float] = (0.0, 0.0)
     after: Update | None = None
+    epoch: int = 0
     elastic: bool = False
     draws: bool = False
     coarse: bool = False
@@ -273,11 +281,12 @@ class Wrote(Record):
 
 @dataclass(kw_only=True)
 class Exported(Record):
-    """The script begins to write weights without an optimizer. ``weights`` summarises all their matrices, and
-    is None if they cannot be compared."""
+    """The script begins to write weights that are no checkpoint. ``weights`` summarises all their matrices,
+    and is None if they cannot be compared. ``step`` counts a Trainer's updates, or is ``AFTER_LOOP``."""
 
     path: str
     weights: Summary | None = None
+    step: int = 0
 
 
 @dataclass(kw_only=True)

@@ -1,19 +1,24 @@
 """Checks states that must be equal to the bit: those of two replicas, and a restored one and its source.
 
-Neither check needs the undisturbed run, so both also apply to an elastic job, whose steps vary between runs.
+No sum lies between two such states, so rounding excuses no difference. Both come from one run, so the checks
+also apply to an elastic job, whose steps vary between runs.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Final
 
 from .findings import PARTS, Aspect, Difference, Finding, Held, Leeway, describe, has_equal_bits, unmatched
-from .history import Step, View
-from .records import Ended, Record
+from .history import ZERO, History, Step, View, Whole
+from .records import Ended, Record, Wrote
 
 SUBJECTS: Final = {"weights": "parameter ", "gradients": "the gradient of "}
+STEPPED: Final = ("weights", "optimizer")  # the parts that a job without a Trainer records after an update
+SKETCH_ERROR: Final = 1e-13  # relative; sketches are computed in float64
+RECOMPUTED: Final = 1e-5  # the relative error of weights that a script moves away and back, as SAM does
 
 
 def unequal_bits(part: str, mine: View, theirs: View, other: str, leeway: Leeway) -> list[Difference]:
@@ -130,3 +135,92 @@ class Restores:
             if counted and not differences:
                 self._held[aspect].add(counted)
         return findings
+
+
+class PlainRestores:
+    """Checks that each process of a job without a Trainer resumes with the state that the run had there.
+
+    States are recorded before each update, so a restored one must equal that of the lost step which it
+    repeats. If none was lost, it must equal what the step before has left.
+
+    expected:  the undisturbed run's steps, which show what the script changes between two updates
+    averages:  the paths of the moving averages of weights
+    """
+
+    def __init__(self, expected: Sequence[Step], averages: Mapping[str, str]) -> None:
+        self._averages = averages
+        self._changed = {
+            difference.name
+            for before, step in pairwise(expected)
+            for part in STEPPED
+            for difference in unequal_bits(part, step.view, before.view.after, "", Leeway())
+        }
+
+    def findings(self, history: History, records: Sequence[Record], leeway: Leeway) -> Iterator[Finding]:
+        known = {(step.view.first.start, step.view.first.index) for step in history.all_steps}
+        for step in history.all_steps:
+            if step.view.first.index or not step.number:
+                continue
+            # A kill may have cut off another rank's record of the update that was saved.
+            saved = (each for each in records[: step.place] if isinstance(each, Wrote) and each.index >= 0)
+            if any((each.start, each.index) not in known for each in saved):
+                return
+            earlier = [each for each in history.all_steps if each.place < step.place]
+            lost = [each for each in earlier if each.number == step.number]
+            saving = [each for each in earlier if each.number == step.number - 1]
+            results = [self._against_lost(step.view, each.view, leeway) for each in lost]
+            for source in saving:
+                if source.view.after.updates and not any(each.parent is source for each in lost):
+                    results.append(self._against_left(step.view, source))
+            # After several restarts, the checkpoint may be of any of these.
+            closest = min(results[::-1], key=lambda found: sum(map(len, found.values())), default={})
+            for aspect, differences in closest.items():
+                yield from leeway.findings(
+                    aspect, step.number, "the restored state is not exact: ", differences
+                )
+
+    def _against_left(self, view: View, source: Step) -> dict[Aspect, list[Difference]]:
+        left, other = source.view.after, f"the state that step {source.number} left"
+        return {
+            PARTS[part]: [one for one in _unequal(part, view, left, other) if one.name not in self._changed]
+            for part in STEPPED
+        }
+
+    def _against_lost(self, view: View, lost: View, leeway: Leeway) -> dict[Aspect, list[Difference]]:
+        other = "the state before the restart"
+        found: dict[Aspect, list[Difference]] = defaultdict(list)
+        for part in (*STEPPED, "buffers", "other", "objects"):
+            for each in _unequal(part, view, lost, other):
+                pair = view.tensors(part).get(each.name), lost.tensors(part).get(each.name)
+                if not (leeway.skips(each.name) or self._may_differ(part, each.name, *pair)):
+                    found[PARTS[part]].append(each)
+        mine = view.tensors("copies")
+        for path, theirs in lost.tensors("copies").items():
+            if path in self._averages and not any(_has_same_value(one, theirs) for one in mine.values()):
+                subject = f"the average of {self._averages[path]} ({path})"
+                found[Aspect.AVERAGES].append(describe(path, mine.get(path), theirs, other, subject))
+        return found
+
+    def _may_differ(self, part: str, name: str, mine: Whole | None, theirs: Whole | None) -> bool:
+        """Return whether a value may depend on the step's own gradients, which a new process may sum in
+        another order. The comparison with the undisturbed run still covers it."""
+        if mine is None or theirs is None:
+            return part not in STEPPED or name in self._changed
+        if part == "buffers":  # DDP overwrites those of the other ranks, though not before every step
+            return mine.digests[0] == theirs.digests[0]
+        if part == "objects":
+            return " of the untrained " not in name or name.startswith("buffer ")
+        if name in self._changed:
+            return part == "optimizer" or mine.distance(theirs) <= RECOMPUTED * theirs.norm
+        return False
+
+
+def _unequal(part: str, view: View, source: View, other: str) -> Iterator[Difference]:
+    for each in unequal_bits(part, view, source, other, Leeway()):
+        if not _has_same_value(*(one.tensors(part).get(each.name, ZERO) for one in (view, source))):
+            yield each
+
+
+def _has_same_value(mine: Whole, theirs: Whole) -> bool:
+    """Unlike bits, this ignores the type, to which torch casts counts, and how many ranks hold a tensor."""
+    return mine.distance(theirs) <= SKETCH_ERROR * theirs.norm

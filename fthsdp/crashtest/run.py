@@ -31,6 +31,7 @@ class Submission:
     hasty:     after a preemption notice, it exited in less than half of the grace period
     sent_back: the step to which an operator has sent the job back, while it ran or after its exit
     skipped:   the step whose samples an operator has ordered to be skipped
+    seconds:   how long it ran
     checks:    an error message for each check by the simulated operator, or "" if it passed
     """
 
@@ -47,6 +48,7 @@ class Submission:
     skipped: int | None = None
     checks: list[str] = field(default_factory=list)
     stop_due: bool = False
+    seconds: float = 0.0
 
     def has(self, kinds: type | UnionType) -> bool:
         return any(isinstance(fault, kinds) for fault in self.struck)

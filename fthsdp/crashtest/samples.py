@@ -88,6 +88,14 @@ def repeats_samples(history: History) -> bool:
     return max(samples_of(history.steps).values(), default=0) > 1
 
 
+def passes_an_epoch(history: History) -> bool:
+    """Return whether the job has trained to the end of an epoch. Only a Trainer numbers them."""
+    if history.trainer is None:
+        return repeats_samples(history)
+    updates = (view.first for step in history.steps for view in step.views.values())
+    return has_trained_all_epochs(history) or any(update.epoch for update in updates)
+
+
 def repeated_after_restart(history: History) -> Iterator[Finding]:
     """Yield a finding if a restarted process repeats an earlier one's samples, in a job without a ledger."""
     trained_by: dict[int, str] = {}

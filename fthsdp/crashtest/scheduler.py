@@ -33,6 +33,7 @@ from ftruntime.protocol.redaction import masked
 from ftruntime.script_saves._names import resume_arguments
 
 from . import services, submission
+from ._haste import hastened
 from .checkpoints import (
     Damage,
     Save,
@@ -105,7 +106,7 @@ class Scheduler:
             folder=str(folder),
             work=str(self._work),
             submission=0,
-            faults=self._run.faults,
+            faults=hastened(self._run.faults, probes.get("haste", 1.0)),
             steps=job.steps,
             mock_gpu=job.mock_gpu,
             **probes,
@@ -193,7 +194,7 @@ class Scheduler:
                 if present.cut or present.stalled or time.monotonic() >= kill_at:
                     break
         self._forget_second()
-        present.status = started.status
+        present.status, present.seconds = started.status, time.monotonic() - began_s
         present.hasty = time.monotonic() < self._hasty_until
         if self._launched and self._run.faults:
             self._operator.look_after_end()

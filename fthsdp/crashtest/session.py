@@ -25,11 +25,12 @@ from ftruntime.protocol.redaction import masked, masked_words
 from ftruntime.script_saves._names import CHECKPOINT
 
 from ._chart import chart_of
+from ._haste import haste_for
+from ._reference import compare_scripts
 from ._situations import course_of, met_in
-from .compare import Comparison
 from .faults import Case, Menu, as_json, describe
 from .findings import Aspect, Finding, matches
-from .history import has_regular_groups, history_of
+from .history import History, has_regular_groups, history_of
 from .job import PATIENCE_S, STEPS, CrashTestJob, program_of
 from .judge import Judge, Verdict, replica_left_out, why_unfinished
 from .records import (
@@ -47,6 +48,7 @@ from .records import (
 )
 from .report import FailedCase, Report, Result
 from .run import Run
+from .samples import passes_an_epoch
 from .scheduler import Scheduler
 from .servers import Servers
 from .submission import launch_arguments
@@ -100,8 +102,11 @@ class CrashTest:
     """Tests ``job`` in a new temporary folder. ``close`` deletes the files of all runs except failed ones.
 
     say: is called with each line of progress
+    hastens: a case that would wait for timeouts is first tried with shorter ones (``_haste.py``)
     Methods raise ConfigError if the job cannot be tested, and ScheduleError for bad faults.
     """
+
+    hastens = False
 
     def __init__(
         self, job: CrashTestJob, servers: Servers, say: Callable[[str], object] = lambda line: None
@@ -197,6 +202,7 @@ class CrashTest:
     def prepare(self, runs: int = 2) -> bool:
         """Run the job without faults. Returns False if runs differ from each other or the reference."""
         self._say("running the job without faults, as the baseline")
+        given = self.job
         first = self._execute_undisturbed(self.job)
         alone = any(isinstance(record, Configured) and not record.launched for record in first.records)
         if alone and self.job.launcher is None:
@@ -212,6 +218,7 @@ class CrashTest:
         self.report.steps = len(steps)
         if trainer := self.judge.expected.trainer:
             self.report.on_cpu = trainer.on_cpu
+        self.report.left_out |= _unreached(first, self.judge.expected)
         cut = f" (--steps {self.job.steps})" if first.submissions[-1].cut else ""
         repeat = "; running it again, to check that it is repeatable" if runs > 1 else ""
         self._say(f"it trains {len(steps)} steps{cut}{repeat}")
@@ -230,7 +237,7 @@ class CrashTest:
             what = f"two baseline runs differ; {remedy}" if differs else "no fault"
             self._fail(what, findings, self._undisturbed[-1])
         elif self.job.reference:
-            self._compare_with_reference()
+            self._compare_with_reference(given)
         return not self.report.failures
 
     def _learn_from_undisturbed(self) -> None:
@@ -270,26 +277,28 @@ class CrashTest:
             raise ConfigError(f"{_shown(job.command)} cannot be tested: {why} (output: {run.output})")
         return run
 
-    def _compare_with_reference(self) -> None:
-        self._say("running the job and its reference, both without shuffling")
-        plain = self._execute_undisturbed(
-            dataclasses.replace(self.job, command=self.job.reference), aligned=True
-        )
-        run = self._execute_undisturbed(self.job, aligned=True)
+    def _compare_with_reference(self, given: CrashTestJob) -> None:
+        """``given`` is the job before the test has chosen its replicas, which multiply its batch."""
+        self._say("running the job and its reference, both with the same order of shuffled data")
+        plain = self._execute_undisturbed(dataclasses.replace(given, command=given.reference), aligned=True)
         expected = history_of(plain.records).steps
-        steps = history_of(run.records).steps
         leeway = self.judge.leeway
-        comparison = Comparison(expected, "the reference", self.judge.tolerance(True), True, leeway)
-        findings = comparison.differences(steps)
-        self.report.allow([each for each in findings if leeway.is_allowed(each)])
-        if findings := [each for each in findings if not leeway.is_allowed(each)]:
+        for job in dict.fromkeys((self.job, given)):
+            run = self._execute_undisturbed(job, aligned=True)
+            found = compare_scripts(
+                history_of(run.records).steps, expected, self.judge.tolerance(True), leeway
+            )
+            if not found.has_other_batch:
+                break
+        self.report.allow([each for each in found.findings if leeway.is_allowed(each)])
+        if findings := [each for each in found.findings if not leeway.is_allowed(each)]:
             self._fail("the job differs from its reference", findings, run)
             return
-        self.report.reference = len(comparison.held[Aspect.GRADIENTS])
-        equal = ", ".join(aspect.label for aspect in Aspect if comparison.held[aspect])
-        self.report.notes.append(f"equal to the reference in {self.report.reference} steps: {equal}")
-        if len(steps) != len(expected):
-            self.report.notes.append(f"the job trains {len(steps)} steps, and the reference {len(expected)}")
+        self.report.reference = len(found.held[Aspect.GRADIENTS])
+        equal = ", ".join(aspect.label for aspect in Aspect if found.held[aspect])
+        alone = "" if job is self.job else ", as one replica"
+        self.report.notes.append(f"equal to the reference in {self.report.reference} steps{alone}: {equal}")
+        self.report.notes += found.notes
 
     def menu(self, only: Collection[str] = (), without: Collection[str] = ()) -> Menu:
         return Menu(self._undisturbed, self.judge.expected, only, without)
@@ -300,6 +309,13 @@ class CrashTest:
         """Run and judge one case. If the job stalls or a replica never returns, the case is run once more,
         because that may be an accident of timing."""
         settings = {"faults": case, "saves_optimizer": self.judge.saves_optimizer, **self._probes}
+        if self.hastens and (haste := haste_for(case, self._undisturbed[-1], self.course.chunk_s)) < 1:
+            hasty = dataclasses.replace(self.job, patience_s=haste * self.job.patience_s)
+            run = self.execute(hasty, haste=haste, **settings)
+            if not (verdict := self.judge_run(run)).findings:
+                return CaseOutcome(case, run, verdict)
+            self._say(f"{describe(case)}: it fails with short timeouts; running it with the job's own")
+            run.discard()
         run = self.execute(self.job, **settings)
         if run.submissions[-1].stalled or replica_left_out(run):
             self._say(f"{describe(case)}: the job has not recovered; running it again")
@@ -493,6 +509,15 @@ def _saves_remotely(run: Run) -> str:
 
 def _left_out(run: Run) -> set[str]:
     return {record.part for record in run.records if isinstance(record, LeftOut)}
+
+
+def _unreached(baseline: Run, history: History) -> set[str]:
+    """Return the parts of the script that the baseline run has ended before."""
+    steps, is_cut = len(history.steps), baseline.submissions[-1].cut
+    found = {f"steps after the first {steps}, where the test stops the job (--steps)"} if is_cut else set()
+    if (history.trainer.has_epochs if history.trainer else is_cut) and not passes_an_epoch(history):
+        found.add(f"the end of an epoch, which these {steps} steps do not pass (give the script less data)")
+    return found
 
 
 def _own_error(run: Run) -> str:

@@ -238,7 +238,7 @@ def test_trainer_equals_its_plain_loop_and_survives(tested):
     report = tested(f"{LAUNCH} export", reference="converted.py plain", cases=2, only=kinds)
     assert report.ok and report.reference == 16
     assert report.status(Aspect.REPLICAS) == report.status(Aspect.GRADIENTS) == "held"
-    assert report.status(Aspect.SUMS) == "held" and report.line(Aspect.EXPORTS) == "not compared: final.pt"
+    assert report.status(Aspect.SUMS) == report.status(Aspect.EXPORTS) == "held"
 
 
 @pytest.mark.parametrize("kind", ["all_replicas_raise", "step_always_fails"])

@@ -156,7 +156,7 @@ def test_a_model_in_a_container_is_recorded_and_a_copied_file_is_named(job):
 
 
 @pytest.mark.parametrize("managed", [False, True], ids=["plain", "trainer"])
-def test_safetensors_are_recorded_like_torch_save_and_only_named_under_a_trainer(job, monkeypatch, managed):
+def test_safetensors_are_recorded_like_torch_save(job, monkeypatch, managed):
     library = pytest.importorskip("safetensors.torch")
     monkeypatch.setattr(library, "serialize_file", library.serialize_file)  # undoes the next line
     job.files._wrap_safetensors()
@@ -165,7 +165,7 @@ def test_safetensors_are_recorded_like_torch_save_and_only_named_under_a_trainer
     library.save_file(model.state_dict(), job.folder / "model.safetensors")
     job.files._torch_save(Mock(), model, job.folder / "net.pt")
     one, other = exported_weights(job.records, job.folder).values()
-    assert one == other and (one is None) == managed
+    assert one == other is not None
 
 
 def test_export_is_followed_through_a_rename_and_does_not_end_its_save(job):

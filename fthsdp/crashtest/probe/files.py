@@ -73,13 +73,14 @@ class FileProbe:
     def _torch_save(self, save: Callable[..., None], /, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         path = _absolute(f)
         is_named = path is not None
-        if not (is_named or self._training.managed) and _has_optimizer(obj):
+        is_checkpoint = not self._training.managed and _has_optimizer(obj)  # a Trainer writes its own
+        if is_checkpoint and not is_named:
             path = _absolute(getattr(f, "name", None))  # of a file that is open already
         if path is not None:
-            self._guarded(self._saving, path, is_named, _has_optimizer(obj))
+            self._guarded(self._saving, path, is_named, is_checkpoint)
         # A distributed checkpoint saves its tensors one by one into an open file.
         target = path or (None if isinstance(obj, torch.Tensor) else _absolute(getattr(f, "name", None)))
-        if target and not _has_optimizer(obj) and (matrices := _matrices(obj)) != []:
+        if target and not is_checkpoint and (matrices := _matrices(obj)) != []:
             self._export(target, matrices if is_named else None)  # an open file may get further content
         save(obj, f, *args, **kwargs)
         if path is not None:
@@ -96,9 +97,8 @@ class FileProbe:
         # A library may have imported ``save_file`` before any probe, and here the tensors are already raw.
         library = sys.modules["safetensors.torch"]
         matrices = None
-        if not self._training.managed:  # a Trainer's exports are only named, which needs no copy
-            with contextlib.suppress(Exception):  # it cannot load every type that it can save
-                matrices = _matrices(library.load(library.serialize(data)))
+        with contextlib.suppress(Exception):  # it cannot load every type that it can save
+            matrices = _matrices(library.load(library.serialize(data)))
         self._export(path, matrices)
         save(data, filename, **kwargs)
         self._saved()
@@ -109,8 +109,8 @@ class FileProbe:
         is_trainers = managed and threading.current_thread() is not threading.main_thread()
         if matrices == [] or is_trainers or LIBRARY_CACHE.search(str(path)):
             return
-        record = Exported(path=str(path))
-        if matrices and not managed and all(map(_is_plain, matrices)):
+        record = Exported(path=str(path), step=self._training.step if managed else 0)
+        if matrices and all(map(_is_plain, matrices)):
             record.weights = combined(list(map(summarise, matrices)))
         self._recorder.write(record)
 

@@ -12,7 +12,7 @@ from typing import Any
 from ftruntime.after_import import when_imported
 
 from ..records import Raced, probe_settings
-from .alignment import align_loaders, align_trainer
+from .alignment import Alignment, align_trainer
 from .files import FileProbe
 from .injector import Injector
 from .own_errors import guarded, record_failure
@@ -70,7 +70,7 @@ def install() -> Injector | None:
     training.install()
     files.install()
     if settings.aligned:
-        align_loaders()
+        Alignment(training).install()
 
     def observe_trainer() -> None:
         from .trainer import TrainerProbe

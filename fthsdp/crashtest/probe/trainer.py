@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Final
 
 import psutil
 import torch
+from msgspec.structs import astuple, replace
 
 from faultinject.live import effects
 from faultinject.live._slow_fetch import LAG_STEPS
@@ -23,19 +24,22 @@ from ftruntime import train  # Its Trainer may be half imported when this file i
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.device.state_copy import StateCopy
 from ftruntime.driver.handlers.external_sums import ExternalSums
+from ftruntime.protocol.config import JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Ranges, Summing
 from ftruntime.train.arguments import Arguments
 from ftruntime.train.execution import Execution
+from ftruntime.train.feeds.indexed import IndexedFeed
+from ftruntime.train.feeds.iterated import IteratedFeed
 from ftruntime.train.job import Job
 from ftruntime.train.membership.standalone import launched
 from ftruntime.train.model.accelerator import as_tensor
 from ftruntime.train.model.bucket_groups import floats_of
 from ftruntime.train.shrink import shrunk
 
-from ..records import READ_FAILED, RETURNED, Configured, Ended, Range, Saved, Update
+from ..records import AFTER_LOOP, READ_FAILED, RETURNED, Configured, Ended, Range, Saved, Update
 from ._all_reduce import AllReduceProbe, numbers_in, summarise_scaled
 from .files import FileProbe
 from .injector import POLL_S, Injector
@@ -76,6 +80,7 @@ class TrainerProbe:
         self._training = training
         self._files = files
         self._draws = False
+        self._epoch = 0
         self._updating = threading.Event()
         self._has_looped = False
         self._given: Any = None
@@ -120,6 +125,7 @@ class TrainerProbe:
             hooks=_hooks_of(job, given),
             rounds_sums=config.ftar.wire_dtype != "same",
             on_cpu=job.trainee.place.on_cpu,
+            has_epochs=isinstance(job._feed, IndexedFeed | IteratedFeed),
         )
         self.recorder.write(configured)
 
@@ -131,9 +137,11 @@ class TrainerProbe:
                 if not step.warm_up and (seconds := self.injector.evaluation_seconds(step.number)):
                     with job.pause():
                         time.sleep(seconds)
+                self._training.step, self._epoch = step.number, step.epoch
                 before = random_state_digest()
                 yield step
                 self._draws |= random_state_digest() != before
+        self._training.step = AFTER_LOOP
         if hasattr(job, "driver"):  # a shrunk replica may leave a rank without work
             self.recorder.write(Ended(state=self._state_of(job, Update(index=-1, step=job.step))))
 
@@ -169,6 +177,7 @@ class TrainerProbe:
             return
         self.injector.stop_if_enough(plan.base.step)
         self._training.index += 1
+        self._training.step = plan.base.step + 1
         update = Update(
             index=self._training.index,
             step=plan.base.step,
@@ -177,6 +186,7 @@ class TrainerProbe:
             shares={replica: _plain(ranges) for replica, ranges in plan.ranges_by_replica().items()},
             rate_factor=plan.lr_factor,
             draws=self._draws,
+            epoch=self._epoch,
             coarse=self._training.coarse,
         )
         for bucket, (block, size) in enumerate(zip(sums, job.config.ftar.buckets, strict=False)):
@@ -222,7 +232,8 @@ class TrainerProbe:
         meet(sums, me, back_end, wanted)
 
     def _copy_late(self, make: Callable[..., Any], copy: StateCopy) -> Any:
-        if self._updating.wait(COPYING_S[0]):
+        is_over = self._training.step >= (self.recorder.settings.last_step or AFTER_LOOP)
+        if not is_over and self._updating.wait(COPYING_S[0]):
             time.sleep(COPYING_S[1])
         return make(copy)
 
@@ -319,6 +330,11 @@ class ObservedExecution(Execution):
     _has_waited_in_vain = False
     _start_s = 0.0  # from this process's start to its first step
     _paced_s = 0.0  # when the last step was let go, in Unix time
+
+    @classmethod
+    def adapt(cls, trainee: Any, config: JobConfig) -> JobConfig:
+        haste = ObservedDriver.probe.recorder.settings.haste
+        return replace(config, timeouts=Timeouts(*(haste * each for each in astuple(config.timeouts))))
 
     def driver(self, settings: Settings, shelf: Any) -> Driver:
         self._driver = ObservedDriver(settings, self.trainee, shelf, self.trainee.place)

@@ -101,6 +101,10 @@ class TrainingProbe:
         """Whether the steps so far may yet prove to be a warm-up, which the script later undoes."""
         return not (self.is_past_warm_up or self.numbered) and self.index < WARM_UP_STEPS
 
+    @property
+    def has_trained_a_batch(self) -> bool:
+        return self._calls > 0
+
     def reached(self, point: str) -> None:
         """Inject the faults due at ``point``. Warm-up steps, which the script later undoes, get no faults,
         because an interrupted warm-up would look like real training."""
@@ -275,13 +279,11 @@ class TrainingProbe:
         self.finder.record_gradients(update, optimizer)
         self.finder.forget_buffers()
         update.coarse |= self.coarse
+        update.after = Update(index=self.index)
+        optimizers = [optimizer] if self._recorder.settings.grouped else self.finder.live_optimizers()
+        self.finder.record_state(update.after, optimizers)
         self._recorder.write(update)
-        if self.may_warm_up:
-            after = Update(index=self.index)
-            grouped = self._recorder.settings.grouped
-            optimizers = [optimizer] if grouped else self.finder.live_optimizers()
-            self.finder.record_state(after, optimizers)
-            self._last_weights |= dict.fromkeys(map(id, optimizers), weights_digest(after))
+        self._last_weights |= dict.fromkeys(map(id, optimizers), weights_digest(update.after))
         self.has_loaded = False
         self.reached("apply.done")
         self.step += 1
