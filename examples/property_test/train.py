@@ -8,7 +8,7 @@ from fthsdp import Trainer, local_device
 
 device = local_device()
 torch.manual_seed(0)
-loader = DataLoader(torch.randn(256, 8), batch_size=4, shuffle=True)
+loader = DataLoader(torch.randn(64, 8), batch_size=4, shuffle=True)  # so that epochs end within the test
 model = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 8)).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=4)

@@ -6,9 +6,12 @@ import shlex
 import shutil
 from pathlib import Path
 
+import hypothesis
 import pytest
 
 from faultinject import JobShape, Schedule
+from faultinject._aims import aimed_at
+from faultinject._drawn import assumed_course
 from faultinject.vocabulary import Crash, DiskFull
 from fthsdp.crashtest._schedules import command_for
 from fthsdp.crashtest.faults import read_case
@@ -26,7 +29,7 @@ MISTAKES = {
         "gradient",
     ),
     "data whose order depends on the start": (
-        {"torch.randn(256, 8)": "torch.randn(256, 8).roll(int(__import__('os').environ['FTHSDP_LIFE']), 0)"},
+        {"torch.randn(64, 8)": "torch.randn(64, 8).roll(int(__import__('os').environ['FTHSDP_LIFE']), 0)"},
         "data|sample",
     ),
     # A replica that rejoins finds the others' file. Only after the loss of all is it ahead of the state.
@@ -49,6 +52,53 @@ def plant(mistake, folder):
         assert old in script
         script = script.replace(old, new)
     (folder / "train.py").write_text(script)
+
+
+@pytest.fixture(params=["README.md", "docs/guides/crash-test.md", "docs/scale.md"])
+def in_ci(request):
+    """Return a function that runs a page's property test with ``fixture``, under Hypothesis's CI profile."""
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / request.param).read_text(), re.DOTALL)
+    (source,) = [block for block in blocks if "@given" in block]
+
+    def run(fixture, decorate=lambda test: test):
+        exec(source, names := {"__name__": "page"})
+        (test,) = [value for name, value in names.items() if name.startswith("test_")]
+        decorate(test)(fixture, *[""] * ("mock_gpu, " in source))
+
+    before = hypothesis.settings._current_profile
+    hypothesis.settings.load_profile("ci")
+    yield run
+    hypothesis.settings.load_profile(before)
+
+
+def recording(drawn, fails=False):
+    def fixture(command, schedule=None, faults=None, **options):
+        drawn.append((schedule or faults).faults)
+        assert not (fails and drawn[-1].seed)
+
+    return fixture
+
+
+def test_the_pages_property_tests_draw_anew_in_ci(in_ci):
+    in_ci(recording(first := []))
+    in_ci(recording(second := []))
+    assert first != second
+
+
+def test_their_draws_in_ci_are_aimed_so_each_of_the_first_adds_a_situation(in_ci):
+    in_ci(recording(drawn := []), hypothesis.seed(1))
+    course = assumed_course(JobShape(replicas=3, ranks_per_replica=1), 6)
+    aims = [aimed_at(faults, course) for faults in drawn[:7]]
+    assert all(each - set().union(*aims[:number]) for number, each in enumerate(aims))
+
+
+def test_their_failure_in_ci_says_how_to_replay_it(in_ci):
+    with pytest.raises(AssertionError) as failure:
+        in_ci(recording(drawn := [], fails=True), hypothesis.seed(1))
+    decorator = re.search(r"@(reproduce_failure\(.*?\))", "".join(failure.value.__notes__))[1]
+    with pytest.raises(AssertionError):
+        in_ci(recording(replayed := [], fails=True), eval(decorator, vars(hypothesis)))
+    assert replayed == drawn[-1:]
 
 
 def test_the_guide_shows_the_example():
@@ -103,7 +153,7 @@ def test_the_example_reduces_a_planted_mistake(crashtest, tmp_path, monkeypatch,
     monkeypatch.chdir(tmp_path)
     test = runpy.run_path(str(EXAMPLE / "test_faults.py"))["test_training_keeps_the_guarantees"]
     with pytest.raises(pytest.fail.Exception, match=rf"FAILED.*\n.*({MISTAKES[mistake][1]})") as failure:
-        test(crashtest, "")
+        hypothesis.seed(0)(test)(crashtest, "")
     report = str(failure.value)
     shutil.rmtree(Path(re.search("output: (.*)", report)[1]).parent)
     replay = shlex.split(re.search("replay: (.*)", report)[1])
