@@ -168,7 +168,8 @@ def durable(path: Path, *parts: Any) -> None:
     if (remote := as_object(path)) is not None:
         remote.write_bytes(b"".join(parts))
         return
-    path.parent.mkdir(parents=True, exist_ok=True)
+    if not path.parent.is_dir():  # every rank writes here, and a file server takes a lock for each mkdir
+        path.parent.mkdir(parents=True, exist_ok=True)
     fresh = path.with_name(f"{path.name}.{secrets.token_hex(8)}.new")
     try:
         with fresh.open("wb") as file:
@@ -177,8 +178,9 @@ def durable(path: Path, *parts: Any) -> None:
             file.flush()
             os.fsync(file.fileno())
         os.replace(fresh, path)
-    finally:
+    except BaseException:
         fresh.unlink(missing_ok=True)
+        raise
     flush(path.parent)
 
 

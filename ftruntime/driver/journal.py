@@ -42,7 +42,8 @@ class Journal:
         record_clock(path, "launcher" if path.name == LAUNCHER else "rank")
         self._path = path
         self._limit_bytes = limit_bytes
-        path.parent.mkdir(exist_ok=True)
+        if not path.parent.is_dir():  # as in ``durable``
+            path.parent.mkdir(exist_ok=True)
         self._file = closed_in_children(path.open("ab", buffering=0))
         self._size_bytes = self._file.tell()  # counted here, because a shared file system is slow to ask
 

@@ -32,9 +32,10 @@ def record_clock(log: Path, writer: Writer) -> None:
     folder, names = top_folder(log) / FOLDER, [clock_name()]
     if log.exists() and not folder.exists():  # begun by a release that recorded no clocks
         names.append(UNKNOWN)
-    folder.mkdir(parents=True, exist_ok=True)
     for name in names:
-        (folder / f"{writer}.{name}").touch()
+        if not (file := folder / f"{writer}.{name}").exists():  # or all ranks would write to one file
+            folder.mkdir(parents=True, exist_ok=True)
+            file.touch()
 
 
 def recorded_clocks(folder: Path, writer: Writer) -> frozenset[str]:

@@ -61,7 +61,7 @@ def test_a_checkpoint_of_an_unknown_timeline_is_not_listed(tmp_path, timeline, f
     [
         ("deleter", "unlink", ".shard"),
         ("deleter", "rmdir", ""),
-        ("sealer", "mkdir", ""),
+        ("sealer", "is_dir", ""),
         ("sealer", "open", ".new"),
     ],
 )
