@@ -15,8 +15,10 @@ import mmap
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+import msgspec
 
 from .models import GIB, MIB, format_bytes
 from .races import History
@@ -33,8 +35,7 @@ MAP_NORESERVE = 0x4000
 Pool: TypeAlias = tuple[Stream, int, bool]  # stream, pool of a CUDA graph or 0, for small blocks
 
 
-@dataclass(slots=True, eq=False)
-class Use:
+class Use(msgspec.Struct, gc=False):
     """Holds an allocation's size and purpose. It is kept after the free, for the report on peak memory."""
 
     size: int
@@ -50,8 +51,7 @@ class Span(NamedTuple):
     stored_bytes: int
 
 
-@dataclass(slots=True, eq=False)
-class Block:
+class Block(msgspec.Struct, eq=False):
     """Describes one part of a segment of GPU memory, which is either free or holds one allocation.
 
     requested:   bytes that were asked for; 0 while it is free
@@ -66,6 +66,7 @@ class Block:
     address: int
     size: int
     pool: Pool
+    history: History = msgspec.field(default_factory=History)
     previous: Block | None = None
     next: Block | None = None
     requested: int = 0
@@ -74,9 +75,8 @@ class Block:
     written: bool = False
     invented: bool = False
     recorded_streams: tuple[Stream, ...] = ()
-    history: History = field(default_factory=History)
     dtype: torch.dtype | None = None
-    spans: list[Span] = field(default_factory=list)
+    spans: list[Span] = []
     missed_writes: int = 0
 
     def span_at(self, address: int) -> Span:
@@ -92,21 +92,22 @@ class Block:
 
 @dataclass(slots=True)
 class Statistic:
-    """One entry of ``torch.cuda.memory_stats``."""
+    """One entry of ``torch.cuda.memory_stats``. ``at_reset`` was current when ``allocated`` was last 0."""
 
     current: int = 0
     peak: int = 0
     allocated: int = 0
-    freed: int = 0
+    at_reset: int = 0
 
     def add(self, amount: int) -> None:
         self.current += amount
         self.allocated += amount
-        self.peak = max(self.peak, self.current)
+        if self.current > self.peak:
+            self.peak = self.current
 
-    def remove(self, amount: int) -> None:
-        self.current -= amount
-        self.freed += amount
+    def as_dict(self) -> dict[str, int]:
+        freed = self.at_reset + self.allocated - self.current
+        return {"current": self.current, "peak": self.peak, "allocated": self.allocated, "freed": freed}
 
 
 class Allocator:
@@ -133,7 +134,8 @@ class Allocator:
     def allocate(self, requested: int, stream: Stream, graph_pool: int = 0, purpose: str = "") -> Block:
         """Return the smallest free block that fits, or one from a new segment. Raises MemoryError."""
         size = _round_up(requested, ALIGNMENT)
-        if self.allocated.current + size > self.limit_bytes:
+        allocated = self.allocated
+        if allocated.current + size > self.limit_bytes:
             raise self._out_of_memory(size)
         pool = stream, graph_pool, size <= SMALL_BYTES
         free = self._free[pool]
@@ -150,16 +152,15 @@ class Allocator:
         block.requested, block.has_values, block.constant, block.written = requested, None, None, False
         block.invented = False
         block.dtype, block.spans, block.missed_writes = None, [], 0
-        self.allocated.add(block.size)
+        allocated.add(block.size)
         self.requested.add(requested)
         self.count.add(1)
         self.uses[block.address] = Use(block.size, purpose)
-        if self.allocated.current > self.peak_bytes:
-            self.peak_bytes = self.allocated.current
-            self._at_peak = None
-        self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.reserved.current)
-        self.step_peak_bytes = max(self.step_peak_bytes, self.allocated.current)
-        self.kept_bytes = max(self.kept_bytes, self.reserved.current)
+        if allocated.current > self.step_peak_bytes:
+            self.step_peak_bytes = allocated.current
+            if allocated.current > self.peak_bytes:
+                self.peak_bytes = allocated.current
+                self._at_peak = None
         return block
 
     def free(self, block: Block, awaited: Clock | None = None) -> None:
@@ -168,10 +169,10 @@ class Allocator:
         if self._at_peak is None:
             self._at_peak = list(self.uses.values())
         del self.uses[block.address]
-        self.allocated.remove(block.size)
-        self.requested.remove(block.requested)
-        self.count.remove(1)
-        block.history.free(block.address, block.address + block.requested, awaited or {})
+        self.allocated.current -= block.size
+        self.requested.current -= block.requested
+        self.count.current -= 1
+        block.history.free(block.address, block.address + block.requested, awaited)
         block.requested, block.recorded_streams = 0, ()
         free = self._free[block.pool]
         for other in (block.previous, block.next):
@@ -200,7 +201,7 @@ class Allocator:
             self._free[block.pool].remove((block.size, block.address, block))
             self._segments[block.address].madvise(mmap.MADV_DONTNEED)
             self._unused[block.size].append(block.address)
-            self.reserved.remove(block.size)
+            self.reserved.current -= block.size
 
     def _new_segment(self, size: int, pool: Pool) -> Block:
         segment = MEDIUM_SEGMENT if SMALL_BYTES < size < MEDIUM_BYTES else _round_up(size, SMALL_SEGMENT)
@@ -209,10 +210,15 @@ class Allocator:
             self.empty_cache()
             if self.reserved.current + segment > self.limit_bytes:
                 raise self._out_of_memory(size)
-        self.reserved.add(segment)
+        self._reserve(segment)
         if self._unused[segment]:
             return Block(self._unused[segment].pop(), segment, pool)
         return Block(self._map(segment), segment, pool)
+
+    def _reserve(self, size: int) -> None:
+        self.reserved.add(size)
+        self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.reserved.current)
+        self.kept_bytes = max(self.kept_bytes, self.reserved.current)
 
     def _map(self, size: int) -> int:
         """Map ``size`` bytes of host memory and return the address. Pages take no RAM until written."""
@@ -231,14 +237,17 @@ class Allocator:
     def _reserve_pages(self, block: Block, size: int) -> None:
         """Reserve the pages under the first ``size`` bytes of a free block. Raises MemoryError."""
         page = _page_bytes(block.pool)
-        needed = set(range(block.address // page * page, block.address + size, page))
+        pages = range(block.address // page * page, block.address + size, page)
+        if self._pages.issuperset(pages) and self.reserved.current <= self.limit_bytes:
+            return
+        needed = set(pages)
         if self.reserved.current + page * len(needed - self._pages) > self.limit_bytes:
             self.retries += 1
             self.empty_cache()
         new_bytes = page * len(needed - self._pages)
         if self.reserved.current + new_bytes > self.limit_bytes:
             raise self._out_of_memory(size)
-        self.reserved.add(new_bytes)
+        self._reserve(new_bytes)
         self._pages |= needed
 
     def _release_pages(self, blocks: list[Block]) -> None:
@@ -248,11 +257,11 @@ class Allocator:
             inside = range(_round_up(block.address, page), block.address + block.size - page + 1, page)
             released = self._pages.intersection(inside)
             self._pages -= released
-            self.reserved.remove(page * len(released))
+            self.reserved.current -= page * len(released)
 
     def _split(self, block: Block, size: int) -> None:
-        rest = Block(block.address + size, block.size - size, block.pool, block, block.next)
-        rest.history.inherit(block.history)
+        history = History(block.history.freed.copy())
+        rest = Block(block.address + size, block.size - size, block.pool, history, block, block.next)
         if block.next is not None:
             block.next.previous = rest
         block.size, block.next = size, rest

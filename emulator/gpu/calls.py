@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor
 
 
-class Call(NamedTuple):
+class Call(msgspec.Struct):
     """Holds an operator's arguments as the dispatcher passes them. Tensors may be inside lists, and arguments
     that have their default value may be missing."""
 
@@ -25,19 +26,29 @@ class Call(NamedTuple):
     def apply(self, function: Callable[..., Any]) -> Any:
         return function(*self.args, **self.kwargs)
 
-    def signature(self, with_floats: bool) -> tuple[Any, ...]:
-        """Return a cache key with everything that the shapes of the results can depend on."""
+    def signature(self, with_floats: bool) -> tuple[tuple[Any, ...], list[Tensor]]:
+        """Return a cache key with all that the shapes of the results depend on, and the tensors in order."""
+        key: list[Any] = [torch.get_default_dtype()]
+        tensors: list[Tensor] = []
+        _describe(self.args, with_floats, key, tensors)
+        if self.kwargs:
+            _describe(self.kwargs.values(), with_floats, key, tensors)
+            key += self.kwargs
+        return tuple(key), tensors
 
-        def described(value: Any) -> Any:
-            kind = type(value)
-            if isinstance(value, Tensor):
-                return value.shape, value.stride(), value.dtype
-            if kind is list:
-                return tuple(map(described, value))
-            return kind if kind is torch.Generator or (kind is float and not with_floats) else (kind, value)
 
-        values = map(described, (*self.args, *self.kwargs.values()))
-        return *values, *self.kwargs, torch.get_default_dtype()
+def _describe(values: Iterable[Any], with_floats: bool, key: list[Any], tensors: list[Tensor]) -> None:
+    for value in values:
+        if isinstance(value, Tensor):
+            key += value.shape, value.stride(), value.dtype, value.get_device()
+            tensors.append(value)
+        elif (kind := type(value)) is list:
+            key += kind, len(value)
+            _describe(value, with_floats, key, tensors)
+        elif kind is torch.Generator or (kind is float and not with_floats):
+            key.append(kind)
+        else:
+            key += kind, value
 
 
 def _moved(device: str, convert: Callable[[Tensor], Tensor], value: Any) -> Any:

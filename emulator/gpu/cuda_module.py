@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import uuid
 from collections.abc import Callable, Sequence
@@ -240,7 +239,7 @@ def _patch_memory(machine: Machine) -> None:
 
     def reset_totals(device: int) -> None:
         for statistic in _statistics(allocator(device)).values():
-            statistic.allocated = statistic.freed = 0
+            statistic.allocated, statistic.at_reset = 0, statistic.current
 
     def empty_cache() -> None:
         with machine.lock:
@@ -249,14 +248,16 @@ def _patch_memory(machine: Machine) -> None:
 
     def stats(device: int) -> dict[str, Any]:
         found = allocator(device)
-        counts = {name: {"all": dataclasses.asdict(value)} for name, value in _statistics(found).items()}
+        counts = {name: {"all": value.as_dict()} for name, value in _statistics(found).items()}
         return {**counts, "num_alloc_retries": found.retries, "num_ooms": found.failures}
 
     def info(device: Any = None) -> tuple[int, int]:
         return max(0, machine.usable_bytes - allocator(device).reserved.current), total
 
     def summary(device: Any = None, abbreviated: bool = False) -> str:
-        return "\n".join(f"{name}: {value}" for name, value in _statistics(allocator(device)).items())
+        return "\n".join(
+            f"{name}: {value.as_dict()}" for name, value in _statistics(allocator(device)).items()
+        )
 
     replace(
         _C, _cuda_memoryStats=stats, _accelerator_getDeviceStats=stats, _accelerator_getMemoryInfo=info,

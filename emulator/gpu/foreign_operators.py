@@ -33,6 +33,7 @@ class _ForeignOperators:
         self._library = torch.library.Library("_", "IMPL")
         self._libraries: dict[str, torch.library.Library] = {}
         self._kernel = cache(partial(Kernel, machine))
+        self._files = torch.ops.loaded_libraries
         self._loaded = 0
         # What is registered by now is torch's own, unless a package of that name has been imported.
         self._seen = {name for name in _with_cuda_kernel() if name.partition("::")[0] not in sys.modules}
@@ -44,11 +45,11 @@ class _ForeignOperators:
             return op._op_dk(torch._C.DispatchKey.CompositeExplicitAutograd, *args, **kwargs)
         instead = "ran by its meta or CPU kernel; its time is guessed, and its workspace is not counted"
         self._machine.substitute(f"operator {op.name()}", instead)
-        return self._kernel(op)(*args, **kwargs)
+        return self._kernel(op).run(args, kwargs)
 
     def look(self) -> None:
         """Mock the CUDA kernels that third-party libraries have registered since the last call."""
-        loaded = len(sys.modules) + len(torch.ops.loaded_libraries)
+        loaded = len(sys.modules) + len(self._files)
         if loaded == self._loaded:
             return
         self._loaded = loaded

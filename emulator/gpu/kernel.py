@@ -3,6 +3,9 @@
 The operator's meta kernel checks the arguments and gives the output shapes, and ``refusals.py`` adds CUDA's
 own checks. If all tensors are small enough to hold real data, the CPU computes the outputs. Otherwise the
 computation is skipped, and small outputs are filled with placeholder values.
+
+Most calls repeat one of the last layer or microbatch. So all that follows from a call's signature is worked
+out once, and kept as a ``Plan``. Each call only does what depends on addresses, values, streams and settings.
 """
 
 from __future__ import annotations
@@ -10,19 +13,32 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 import torch
 from torch import Tensor
+from torch._C import DisableTorchFunction
 from torch.utils.flop_counter import flop_registry
 
+from ..timing.recording import MAX_DEVICES
 from ..timing.work import Work
 from . import placeholders, refusals, witnesses, workloads
 from .calls import Call, leaves, map_tensors
 from .cpu_kernels import cpu_kernel, meta_kernel
-from .machine import Access, Machine, PlainTorch, Unsupported, host_view, spread_invented
+from .layouts import Layout, layout_of
+from .machine import (
+    INDEX_TYPES,
+    Access,
+    Machine,
+    Unsupported,
+    host_view,
+    key_guard,
+    shared_view,
+    spread_invented,
+)
 from .places import program_place
 from .streams import Action, Stream
 
@@ -36,16 +52,46 @@ ELEMENTWISE = ("fill_", "zero_", "masked_fill_", *FUSED_OPTIMIZERS)  # although 
 GIVES_INDICES = re.compile(r"(topk|sort|multinomial)$")
 CHOOSES = ("topk", "argmax", "max")  # A router chooses its experts with one of these.
 MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
+NUMBERS = (bool, int, float, complex)
 
 
-class Shapes(NamedTuple):
-    """Holds what can be inferred from an operator call's shapes alone: its outputs and mutated arguments as
-    meta tensors, its ``work`` for the timing model, and its FLOPs for MFU."""
+class Shapes(msgspec.Struct):
+    """Holds what an operator's meta kernel says about a call.
+
+    result:       with meta tensors, or None if the operator returns its own arguments
+    made:         the tensors of ``result``, on the GPU
+    resized:      the position and the new shape of each ``out`` argument that has another
+    uses:         for each tensor that is read, and then for each that is written or made: its position, its
+                  layout, whether it is written, and whether real values may make it keep more indices
+    work:         for the timing model
+    model_flops:  for MFU
+    has_indices:  whether the kernel asserts that an argument is in a range
+    """
 
     result: Any
-    written: list[Tensor]
+    made: list[Layout]
+    resized: list[tuple[int, torch.Size]]
+    uses: list[tuple[int, Layout, bool, bool]]
     work: Work
     model_flops: int
+    has_indices: bool
+
+
+class Plan(msgspec.Struct):
+    """Holds what all calls with one signature have in common. Positions count the tensors of a call.
+
+    device:        its number, or -1 for the current GPU
+    apart:         a written and a read tensor that must not overlap, and whether they may be the same
+    needs_values:  whether only running the call shows the shapes of its results
+    shapes:        None until the meta kernel has accepted the call
+    """
+
+    device: int
+    read: list[int]
+    written: list[int]
+    apart: list[tuple[int, int, bool]]
+    needs_values: bool
+    shapes: Shapes | None = None
 
 
 class Kernel:
@@ -56,8 +102,9 @@ class Kernel:
         arguments, tags = op._schema.arguments, op.tags
         self._names = [argument.name for argument in arguments]
         self._written = {a.name for a in arguments if a.alias_info and a.alias_info.is_write}
-        self._overwrites = any(argument.is_out for argument in arguments) or self._name in FILLS
-        aliases = {frozenset(a.alias_info.before_set): a.name for a in arguments if a.alias_info}
+        self._has_out = any(argument.is_out for argument in arguments)
+        self._overwrites = self._has_out or self._name in FILLS
+        aliases = {frozenset(a.alias_info.before_set): at for at, a in enumerate(arguments) if a.alias_info}
         self._returned = [
             aliases[frozenset(r.alias_info.before_set)] for r in op._schema.returns if r.alias_info
         ]
@@ -68,91 +115,84 @@ class Kernel:
         self._with_floats = bool(FLOATS_DECIDE_SHAPES.search(self._name))
         self._pointwise = torch.Tag.pointwise in tags
         self._needs_own_memory = self._name.removesuffix("_") in refusals.NEED_OWN_MEMORY
-        self._tensor_positions = [at for at, a in enumerate(arguments) if str(a.type) == "Tensor"]
-        self._takes_no_numbers = self._pointwise and not torch._C._should_allow_numbers_as_tensors(self._name)
+        takes_no_numbers = self._pointwise and not torch._C._should_allow_numbers_as_tensors(self._name)
+        self._wrapped = [at for at, a in enumerate(arguments) if takes_no_numbers and str(a.type) == "Tensor"]
+        self._checks_numbers = self._name in refusals.CHECK_A_NUMBER
         self._cpu = cpu_kernel(op)
         self._foreign = op.namespace != "aten"
-        self._shapes: dict[Any, Shapes | None] = {}
+        self._chooses = self._name in CHOOSES and not self._foreign
+        self._key_guard = key_guard()
+        self._plans: dict[Any, Plan] = {}
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        with self._machine.lock, PlainTorch():
-            if self._takes_no_numbers:
-                args = self._with_tensors(args)
+    def run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        with self._machine.lock, DisableTorchFunction(), self._key_guard:
+            for at in self._wrapped:
+                if at < len(args) and type(args[at]) in NUMBERS:
+                    args = _with_tensor(args, at)
             if self._name == "index":  # As on CUDA, a mask becomes indices, for which the host waits.
                 refusals.check_masks(*args)
                 args = args[0], [index for given in args[1] for index in _without_mask(given)]
-            named = dict(zip(self._names, args, strict=False), **kwargs)
-            result = self._launch(Call(args, kwargs), named)
+            call = Call(args, kwargs)
+            signature, tensors = call.signature(self._with_floats)
+            plan = self._plans.get(signature) or self._new_plan(signature, call)
+            stream = self._machine.backend.current_stream(plan.device)
+            if self._checks_numbers:
+                refusals.check_numbers(self._name, self._named(call))
+            for target, source, same_is_safe in plan.apart:
+                refusals.check_overlap(tensors[target], tensors[source], same_is_safe)
+            if shapes := plan.shapes or self._find_shapes(plan, call, tensors):
+                result = self._launch(call, tensors, plan, shapes, stream)
+            else:
+                result = self._run_at_once(call, stream)
         if not self._returned:
             return result
-        returned = tuple(named[name] for name in self._returned)
-        return returned if len(returned) > 1 else returned[0]
+        returned = [args[at] if at < len(args) else kwargs[self._names[at]] for at in self._returned]
+        return tuple(returned) if len(returned) > 1 else returned[0]
 
-    def _with_tensors(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Convert scalars that the dispatcher has unwrapped, like the 5 in ``x % 5``, back into tensors."""
-        given = list(args)
-        for at in self._tensor_positions:
-            if at < len(args) and isinstance(args[at], int | float | complex):
-                tensor = next(arg for arg in args if isinstance(arg, Tensor))
-                given[at] = torch.tensor(args[at], dtype=torch.result_type(tensor, args[at]), device="cpu")
-        return tuple(given)
+    def _named(self, call: Call) -> dict[str, Any]:
+        return dict(zip(self._names, call.args, strict=False), **call.kwargs)
 
-    def _launch(self, call: Call, named: dict[str, Any]) -> Any:
-        machine = self._machine
-        read, written = self._tensors(named)
-        device = self._device(read + written, named)
-        stream = machine.backend.current_stream(device.index)
-        refusals.check_numbers(self._name, named)
-        refusals.check_capability(self._name, machine.model)
-        self._check_overlap(named, read, written)
-        shapes = self._cached_shapes(call, named, read + written)
-        if shapes is None:
-            return self._run_at_once(call, named, device, stream)
-        for tensor, meta in zip(written, shapes.written, strict=True):
-            if tensor.shape != meta.shape:  # An ``out`` argument is resized, and may then overlap an input.
-                self._check_overlap(named, read, [tensor.resize_(meta.shape)])
-        result = None if self._returned else map_tensors(partial(_like, device=device), shapes.result)
-        made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
-        accesses = self._accesses(read, written + made)
-        # A CUDA graph adds its operations to the machine's at each replay.
-        (machine.capturing(stream) or machine).flops += shapes.work.flops
-        checks = list(self._index_checks(named))
-        action: Action | None
-        computable = all(access.has_values for access in accesses) and not (self._foreign and not self._cpu)
-        if self._routes(named, accesses):
+    def _launch(self, call: Call, tensors: list[Tensor], plan: Plan, shapes: Shapes, stream: Stream) -> Any:
+        machine, given = self._machine, len(tensors)
+        if shapes.resized:
+            _resize(tensors, plan, shapes)
+        for layout in shapes.made:
+            tensors.append(layout.empty())
+        if type(result := shapes.result) is Tensor:
+            result = tensors[given]
+        elif result is not None:
+            result = _replaced(result, iter(tensors[given:]))
+        accesses: list[Access] = []
+        computable = self._cpu is not None or not self._foreign
+        for at, layout, writes, may_be_exact in shapes.uses:
+            exact = may_be_exact and _are_exact(accesses[: len(plan.read)])
+            accesses.append(access := machine.access(tensors[at], writes, exact, layout))
+            computable = computable and access.has_values
+        work = shapes.work
+        if work.flops:  # A CUDA graph adds its operations to the machine's at each replay.
+            (machine.capturing(stream) or machine).flops += work.flops
+        actions = list(self._index_checks(call)) if shapes.has_indices else []
+        if self._chooses and self._routes(self._named(call), accesses):
             machine.skipped += 1
-            action = self._route(named, accesses)
+            actions.append(self._route(self._named(call), accesses))
         elif computable:
             machine.computed += 1
-            targets = leaves(map_tensors(host_view, result))
-            action = partial(self._compute, call.on("cpu", _argument), targets, self._seeds(named, device))
+            # The CPU's kernel may resize an ``out`` argument.
+            on_cpu = call.on("cpu", partial(_argument, view=host_view) if self._has_out else _argument)
+            targets = leaves(map_tensors(shared_view, result))
+            actions.append(partial(self._compute, on_cpu, targets, self._seeds(call, stream)))
         else:
             machine.skipped += 1
             machine.on_skip(self._name)
-            action = self._skip(call, named, accesses)
-            for _, block, writes in accesses:
-                if block is not None:
-                    block.invented |= writes
-        if workloads.PACKED_ATTENTION.match(self._name):
-            machine.substitute("varlen_attn", workloads.HOW_PACKED)
+            actions += self._skip(call, accesses[len(plan.read) :])
         machine.count_flops(shapes.model_flops)
-        work = workloads.as_configured(shapes.work, machine.model)
-        if (
-            machine.model.before_ampere
-            and shapes.model_flops
-            and any(t.dtype == torch.bfloat16 for t in read)
-        ):
-            machine.warn(
-                f"the {machine.model.name} has no bfloat16, which torch emulates at best: use float16"
-            )
-            work = work._replace(kind="product_32")
-        machine.enqueue(self._name, stream, accesses, work)
-        if self._name in ("fill_", "zero_") and not read:  # It forgets what the block held before.
+        machine.enqueue(self._name, stream, accesses, workloads.as_configured(work, machine.model))
+        if not plan.read and self._name in ("fill_", "zero_"):  # It forgets what the block held before.
             _mark_exact(accesses[0])
-        if actions := checks + ([action] if action else []):
-            machine.submit(stream, lambda: [each() for each in actions])
+        if actions:
+            machine.submit(stream, partial(_run_all, actions))
         if machine.has_witnesses and not computable and witnesses.is_wanted(machine, accesses):
-            for action in self._follow(call, written + made):
+            for action in self._follow(call, _written(accesses)):
                 machine.submit(stream, action)
         return result
 
@@ -174,28 +214,9 @@ class Kernel:
             overwrites = self._name in FILLS or targets[0].data_ptr() not in read
             yield from witnesses.follow(machine, self._cpu, call, targets, overwrites)
 
-    def _check_overlap(self, named: dict[str, Any], read: list[Tensor], written: list[Tensor]) -> None:
-        if self._pointwise or self._needs_own_memory:
-            for target, source in itertools.product(written, read):
-                if source is named.get("value") and self._name.startswith("index_fill"):
-                    continue  # it is read as a number, before anything is written
-                updated = source is named.get("self") and self._name in refusals.UPDATE_SELF
-                refusals.check_overlap(target, source, same_is_safe=self._pointwise or updated)
-
-    def _accesses(self, read: list[Tensor], written: list[Tensor]) -> list[Access]:
-        """Return one ``Access`` for each tensor that the operator reads or writes.
-
-        An output counts as holding real values only if all inputs hold them. It must also have at most twice
-        as many elements as all inputs together: a larger broadcast, such as a mask, is too large to compute.
-        """
-        inputs = [self._machine.access(tensor) for tensor in read]
-        exact = all(access.exact for access in inputs)
-        most = 2 * sum(tensor.numel() for tensor in read) if read else math.inf
-        return inputs + [self._machine.access(t, True, exact and t.numel() <= most) for t in written]
-
-    def _index_checks(self, named: dict[str, Any]) -> Iterator[Action]:
+    def _index_checks(self, call: Call) -> Iterator[Action]:
         """Yield a range check for each argument that holds indices, unless those are placeholders."""
-        for allowed in refusals.index_ranges(self._op, named):
+        for allowed in refusals.index_ranges(self._op, self._named(call)):
             access = self._machine.access(allowed.indices)
             if access.block is None or not access.block.invented:
                 indices = _argument(access.tensor) if access.has_values else self._one_element(access.tensor)
@@ -205,74 +226,124 @@ class Kernel:
     def _one_element(self, tensor: Tensor) -> Tensor:
         return self._readable(tensor)[(slice(1),) * tensor.ndim].clone()
 
-    def _tensors(self, named: dict[str, Any]) -> tuple[list[Tensor], list[Tensor]]:
-        read: list[Tensor] = []
-        written: list[Tensor] = []
-        for name, value in named.items():
-            into = written if name in self._written else read
-            if isinstance(value, Tensor):
-                into.append(value)
-            elif type(value) is list:
-                into += [item for item in value if isinstance(item, Tensor)]
-        return read, written
+    def _operands(self, named: dict[str, Any]) -> Iterator[tuple[str, Tensor]]:
+        """Yield each tensor of a call, with the name of its argument."""
+        return ((name, leaf) for name in named for leaf in leaves(named[name]) if isinstance(leaf, Tensor))
 
-    def _device(self, tensors: list[Tensor], named: dict[str, Any]) -> torch.device:
-        devices = {t.device for t in tensors if t.is_cuda or (t.ndim and t.numel())}
+    def _tensors(self, named: dict[str, Any]) -> tuple[list[Tensor], list[Tensor]]:
+        """Return the tensors that a call reads, and those that it writes."""
+        operands = list(self._operands(named))
+        read = [tensor for name, tensor in operands if name not in self._written]
+        return read, [tensor for name, tensor in operands if name in self._written]
+
+    # -- plans ---------------------------------------------------------------------------------
+
+    def _new_plan(self, signature: Any, call: Call) -> Plan:
+        """Make and keep the plan of a call. Raises RuntimeError if its GPUs cannot run it."""
+        named = self._named(call)
+        device = self._device(named)
+        refusals.check_capability(self._name, self._machine.model)
+        names = [name for name, _ in self._operands(named)]
+        read = [at for at, name in enumerate(names) if name not in self._written]
+        written = [at for at, name in enumerate(names) if name in self._written]
+        apart = [
+            (
+                target,
+                source,
+                self._pointwise or (names[source] == "self" and self._name in refusals.UPDATE_SELF),
+            )
+            for target, source in itertools.product(
+                written, read if self._pointwise or self._needs_own_memory else ()
+            )
+            # It reads its value as a number, before anything is written.
+            if not (names[source] == "value" and self._name.startswith("index_fill"))
+        ]
+        if len(self._plans) >= MAX_SIGNATURES:
+            self._plans.clear()
+        plan = self._plans[signature] = Plan(device, read, written, apart, self._reads_values)
+        return plan
+
+    def _device(self, named: dict[str, Any]) -> int:
+        devices = {t.device for _, t in self._operands(named) if t.is_cuda or (t.ndim and t.numel())}
         if len(devices) > 1 and TAKES_HOST_TENSORS.match(self._name) and next(iter(named.values())).is_cuda:
             devices.discard(torch.device("cpu"))
         if len(devices) > 1:
             found = " and ".join(sorted(map(str, devices)))
             raise RuntimeError(f"Expected all tensors to be on the same device, but {self._name} got {found}")
-        return devices.pop() if devices else torch.empty(0, device=named.get("device", "cuda")).device
+        device = devices.pop() if devices else named.get("device") or torch.device("cuda")
+        torch.empty(0, device=device)  # It refuses a GPU that does not exist.
+        return -1 if device.index is None else int(device.index)
 
-    # -- shapes --------------------------------------------------------------------------------
-
-    def _cached_shapes(self, call: Call, named: dict[str, Any], tensors: list[Tensor]) -> Shapes | None:
-        """Validate the call and return its cached result shapes, or None if it must be run to find them."""
-        if self._reads_values:
+    def _find_shapes(self, plan: Plan, call: Call, tensors: list[Tensor]) -> Shapes | None:
+        """Validate the call and add its shapes to ``plan``. Return None if it must be run to find them."""
+        if plan.needs_values:
             return None
-        signature = call.signature(self._with_floats)
-        if signature not in self._shapes:
-            if len(self._shapes) >= MAX_SIGNATURES:
-                self._shapes.clear()
-            try:
-                shapes = self._infer(call.on("meta", partial(_like, device="meta")))
-            except Exception as error:
-                refusals.check_arguments(self._op, named, None)
-                no_meta_kernel = "meta" in str(error).lower()
-                if self._dynamic or no_meta_kernel or (self._foreign and self._cpu):
-                    self._shapes[signature] = None
-                elif not all(self._machine.access(tensor).has_values for tensor in tensors):
-                    if isinstance(error, AssertionError | ValueError):  # torch's kernels raise neither
-                        raise RuntimeError(*error.args) from None
-                    raise
-            else:
-                refusals.check_arguments(self._op, named, shapes.result)
-                if self._cpu is not None and not self._random:
-                    refusals.check_types_on_cpu(self._op, self._cpu, call)
-                self._shapes[signature] = shapes
-        return self._shapes.get(signature)  # for bad arguments, the CPU kernel has the familiar message
+        named = self._named(call)
+        try:
+            result, shapes = self._infer(plan, call, tensors)
+        except Exception as error:
+            refusals.check_arguments(self._op, named, None)
+            if self._dynamic or "meta" in str(error).lower() or (self._foreign and self._cpu):
+                plan.needs_values = True
+            elif not all(self._machine.access(tensor).has_values for tensor in tensors):
+                if isinstance(error, AssertionError | ValueError):  # torch's kernels raise neither
+                    raise RuntimeError(*error.args) from None
+                raise
+            return None  # for bad arguments, the CPU kernel has the familiar message
+        refusals.check_arguments(self._op, named, result)
+        if self._cpu is not None and not self._random:
+            refusals.check_types_on_cpu(self._op, self._cpu, call)
+        shapes.has_indices = any(refusals.index_ranges(self._op, named))
+        machine = self._machine
+        if workloads.PACKED_ATTENTION.match(self._name):
+            machine.substitute("varlen_attn", workloads.HOW_PACKED)
+        in_bfloat16 = any(tensors[at].dtype == torch.bfloat16 for at in plan.read)
+        if machine.model.before_ampere and shapes.model_flops and in_bfloat16:
+            machine.warn(
+                f"the {machine.model.name} has no bfloat16, which torch emulates at best: use float16"
+            )
+            shapes.work = shapes.work._replace(kind="product_32")
+        plan.shapes = shapes
+        return shapes
 
-    def _infer(self, call: Call) -> Shapes:
+    def _infer(self, plan: Plan, given: Call, tensors: list[Tensor]) -> tuple[Any, Shapes]:
+        """Return the result of the meta kernel, and what follows from it."""
+        call = given.on("meta", lambda tensor: layout_of(tensor).on("meta").empty())
         result = call.apply(meta_kernel(self._op))
-        named = dict(zip(self._names, call.args, strict=False), **call.kwargs)
+        named = self._named(call)
         read, written = self._tensors(named)
         count = flop_registry.get(self._op.overloadpacket) if self._foreign else None
         flops = call.apply(partial(count, out_val=result)) if count else 0
-        made = [] if self._returned else [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
+        new = None if self._returned else result
+        made = [leaf for leaf in leaves(new) if isinstance(leaf, Tensor)]
         if self._foreign:
             work, model_flops = workloads.foreign_work(self._op.name(), read, written + made, flops)
         else:
             work, model_flops = workloads.describe(self._name, named, read, written + made)
-        return Shapes(result, written, work, model_flops)
+        device = "cuda" if plan.device < 0 else f"cuda:{plan.device}"
+        layouts = [layout_of(tensor).on(device) for tensor in made]
+        pairs = zip(plan.written, written, strict=True)
+        resized = {at: meta for at, meta in pairs if meta.shape != tensors[at].shape}
+        own = [
+            _resized_layout(t, resized[at].shape) if at in resized else layout_of(t)
+            for at, t in enumerate(tensors)
+        ]
+        own += layouts
+        # A larger broadcast, such as a mask, is too large to compute.
+        most = 2 * sum(tensor.numel() for tensor in read) if read else math.inf
+        uses = [(at, own[at], False, False) for at in plan.read]
+        for at in (*plan.written, *range(len(tensors), len(own))):
+            uses.append((at, own[at], True, own[at].dtype in INDEX_TYPES and own[at].shape.numel() <= most))
+        sizes = [(at, meta.shape) for at, meta in resized.items()]
+        return result, Shapes(new, layouts, sizes, uses, work, model_flops, False)
 
     # -- values --------------------------------------------------------------------------------
 
-    def _seeds(self, named: dict[str, Any], device: torch.device) -> list[int]:
+    def _seeds(self, call: Call, stream: Stream) -> list[int]:
         """Advance the GPU's generator and return its seed and offset, or [] if the operator is not random."""
         if not self._random:
             return []
-        generator = named.get("generator") or torch.cuda.default_generators[device.index]
+        generator = self._named(call).get("generator") or torch.cuda.default_generators[stream % MAX_DEVICES]
         if generator.device.type != "cuda":
             raise RuntimeError(f"Expected a 'cuda' device type for generator but found '{generator.device}'")
         generator.set_offset(generator.get_offset() + 4)
@@ -298,9 +369,9 @@ class Kernel:
             if isinstance(target, Tensor) and value is not None and value.numel() == target.numel():
                 target.copy_(value if value.shape == target.shape else value.reshape(target.shape))
 
-    def _run_at_once(self, call: Call, named: dict[str, Any], device: torch.device, stream: Stream) -> Any:
+    def _run_at_once(self, call: Call, stream: Stream) -> Any:
         """Compute a call now, because its results' shapes depend on values. On a GPU the host waits too."""
-        machine = self._machine
+        machine, named, device = self._machine, self._named(call), torch.device("cuda", stream % MAX_DEVICES)
         read, written = self._tensors(named)
         accesses = [machine.access(tensor) for tensor in read + written]
         machine.enqueue(self._name, stream, accesses, self._work_of_inputs(named, read + written))
@@ -309,7 +380,7 @@ class Kernel:
             machine.substitute(f"the size of the result of {self._name}", "it followed from placeholders")
         copies = {id(tensor): self._readable(tensor).clone() for tensor in written}
         on_cpu = call.on("cpu", lambda t: copies[id(t)] if id(t) in copies else self._stand_in(t))
-        result = self._on_cpu(on_cpu, self._seeds(named, device))
+        result = self._on_cpu(on_cpu, self._seeds(call, stream))
         with machine.recorder.as_one_kernel(self._name):  # On a GPU the results do not come from the host.
             for tensor in written:
                 tensor.resize_(copies[id(tensor)].shape).copy_(copies[id(tensor)])
@@ -341,7 +412,7 @@ class Kernel:
 
     def _routes(self, named: dict[str, Any], accesses: list[Access]) -> bool:
         """Return whether the call looks like a router's choice of experts from placeholder scores."""
-        if self._name not in CHOOSES or self._foreign or len(accesses) < 2:
+        if len(accesses) < 2:
             return False
         scores, chosen = accesses[0], accesses[-1]
         dim = named.get("dim", -1 if self._name == "topk" else None)
@@ -370,40 +441,41 @@ class Kernel:
 
         return write
 
-    def _skip(self, call: Call, named: dict[str, Any], accesses: list[Access]) -> Action | None:
-        """Return a function that fills the call's outputs with placeholder values instead of computing them.
+    def _skip(self, call: Call, outputs: list[Access]) -> list[Action]:
+        """Return the functions that fill the call's outputs with placeholders instead of computing them.
         A tensor that is updated in place keeps its values."""
         fills: list[Action] = []
-        limit_bytes = self._machine.compute_bytes
-        for tensor, block, writes in accesses:
-            if not writes or block is None or (block.written and not self._overwrites):
+        for output in outputs:
+            tensor, layout, block = output.tensor, output.layout, output.block
+            if block is None:
                 continue
-            if placeholders.is_inexact(tensor):
-                constant = self._expected_value(named)
-            else:
-                constant = self._constant(call, tensor)
-            if tensor.itemsize == 1 and not self._returned and tensor.nbytes > limit_bytes:
+            block.invented = True
+            if block.written and not self._overwrites:
+                continue
+            constant = self._expected_value(call) if layout.is_inexact else self._constant(call, tensor)
+            if layout.item_bytes == 1 and not self._returned and layout.nbytes > self._machine.compute_bytes:
                 block.has_values = False  # or large masks and quantized weights would be kept and computed
             if not block.has_values:
                 block.constant = constant
-            elif tensor.dtype == torch.int64 and GIVES_INDICES.match(self._name):
-                dim = named.get("dim", -1)
+            elif layout.dtype == torch.int64 and GIVES_INDICES.match(self._name):
+                dim = self._named(call).get("dim", -1)
                 fills.append(
                     partial(placeholders.fill_indices, host_view(tensor), dim, call.args[0].size(dim))
                 )
             else:
-                fills.append(partial(placeholders.fill, host_view(tensor), constant))
-        return (lambda: [fill() for fill in fills]) if fills else None
+                fills.append(partial(placeholders.fill, shared_view(tensor), constant))
+        return fills
 
-    def _expected_value(self, named: dict[str, Any]) -> float:
+    def _expected_value(self, call: Call) -> float:
         """Return the placeholder for a skipped float output: a random operator's mean, and otherwise 1.
 
         Random operators need the mean because code such as ``trunc_normal_`` draws again until the values are
         in range. With a placeholder of 1, such a loop might never end.
         """
         if self._name == "uniform_":
+            named = self._named(call)
             return float(named.get("from", 0) + named.get("to", 1)) / 2
-        return float(named.get("mean", 0)) if self._name == "normal_" else 1
+        return float(self._named(call).get("mean", 0)) if self._name == "normal_" else 1
 
     def _constant(self, call: Call, output: Tensor) -> float:
         """Return the placeholder for a skipped operator's integer or boolean output.
@@ -421,13 +493,45 @@ class Kernel:
         return value * (call.args[0].numel() // output.numel()) if self._name == "sum" else value
 
 
-def _like(tensor: Tensor, device: torch.device | str) -> Tensor:
-    return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device=device)
+def _with_tensor(args: tuple[Any, ...], at: int) -> tuple[Any, ...]:
+    """Convert a scalar that the dispatcher has unwrapped, like the 5 in ``x % 5``, back into a tensor."""
+    tensor = next(arg for arg in args if isinstance(arg, Tensor))
+    number = torch.tensor(args[at], dtype=torch.result_type(tensor, args[at]), device="cpu")
+    return *args[:at], number, *args[at + 1 :]
 
 
-def _argument(tensor: Tensor) -> Tensor:
+def _resize(tensors: list[Tensor], plan: Plan, shapes: Shapes) -> None:
+    """Resize the ``out`` arguments. Raises RuntimeError if one then overlaps an input."""
+    for at, shape in shapes.resized:
+        tensors[at].resize_(shape)
+    for target, source, same_is_safe in plan.apart:
+        refusals.check_overlap(tensors[target], tensors[source], same_is_safe)
+
+
+def _resized_layout(tensor: Tensor, shape: torch.Size) -> Layout:
+    return layout_of(torch.empty(shape, dtype=tensor.dtype, device="meta")).on(tensor.device)
+
+
+def _are_exact(accesses: list[Access]) -> bool:
+    return all(access.exact for access in accesses)
+
+
+def _written(accesses: list[Access]) -> list[Tensor]:
+    return [access.tensor for access in accesses if access.writes]
+
+
+def _replaced(result: Any, tensors: Iterator[Tensor]) -> Any:
+    return map_tensors(lambda _: next(tensors), result)
+
+
+def _run_all(actions: list[Action]) -> None:
+    for action in actions:
+        action()
+
+
+def _argument(tensor: Tensor, view: Callable[[Tensor], Tensor] = shared_view) -> Tensor:
     """Return a kernel's argument as a CPU tensor. A host tensor is copied, as CUDA passes it by value."""
-    return host_view(tensor) if tensor.is_cuda else tensor.clone()
+    return view(tensor) if tensor.is_cuda else tensor.clone()
 
 
 def _mark_exact(filled: Access) -> None:

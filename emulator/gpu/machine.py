@@ -11,9 +11,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakSet
 
+import msgspec
 import torch
 from torch import Tensor
 
@@ -23,10 +24,11 @@ from ..timing.work import Work
 from .allocator import Allocator, Block
 from .backend import Backend, Handlers
 from .in_flight import InFlight
+from .layouts import Layout, layout_of
 from .models import EXPERT_SKEW, Model, allowance_bytes, visible_gpus
 from .origins import in_backward, origin
 from .places import program_place
-from .races import Operation, Race, Region
+from .races import Operation, Race
 from .streams import Action, Clock, Stream, Streams, join
 from .trend import Trend
 from .workloads import distinct_bytes
@@ -35,6 +37,7 @@ HOST = -1  # in place of a stream: pinned memory
 INTEGER_FACTOR = 16  # tokens, masks and indices decide control flow, so larger ones keep their values
 INDEX_FACTOR = 256  # for the labels of a batch of large images
 UNLIMITED_BYTES = 1 << 44  # an eighth of the addresses of a process
+MAX_SHARED_VIEWS = 1 << 15
 INDEX_TYPES = (torch.int64, torch.int32)
 _KEYS = (
     "Python PythonTLSSnapshot AutocastCPU AutocastCUDA AutogradFunctionality AutogradOther ADInplaceOrView"
@@ -42,6 +45,7 @@ _KEYS = (
 _EXCLUDED = torch._C.DispatchKeySet(torch._C.DispatchKey.Python)
 for _name in _KEYS:
     _EXCLUDED = _EXCLUDED.add(getattr(torch._C.DispatchKey, _name))
+_shared_views: dict[tuple[Any, ...], Tensor] = {}
 
 
 class Unsupported(RuntimeError):
@@ -51,11 +55,16 @@ class Unsupported(RuntimeError):
         super().__init__(f"{what} cannot run on mock GPUs: {remedy}")
 
 
+def key_guard() -> Any:
+    """Return the part of ``PlainTorch`` that is slow to make. Under the lock, one can be used again."""
+    return torch._C._ExcludeDispatchKeyGuard(_EXCLUDED)
+
+
 class PlainTorch:
     """A context manager that hides operations from the program's torch modes, autocast and autograd."""
 
     def __enter__(self) -> None:
-        self._guards: Any = torch._C.DisableTorchFunction(), torch._C._ExcludeDispatchKeyGuard(_EXCLUDED)
+        self._guards: Any = torch._C.DisableTorchFunction(), key_guard()
         for guard in self._guards:
             guard.__enter__()
 
@@ -64,25 +73,24 @@ class PlainTorch:
             guard.__exit__(None, None, None)
 
 
-class Access(NamedTuple):
+class Access(msgspec.Struct, gc=False):
     """Describes a read or write of a tensor.
 
     block:  the allocation that holds the tensor; None if it has no elements or is in pageable host memory
     """
 
     tensor: Tensor
+    layout: Layout
+    address: int
     block: Block | None
     writes: bool
 
     @property
     def has_values(self) -> bool:
-        tensor, block, _ = self
+        block = self.block
         if block is None or block.has_values:
             return True
-        if not block.spans:
-            return False
-        last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-        return block.stores(tensor.data_ptr(), (last + 1) * tensor.itemsize)
+        return bool(block.spans) and block.stores(self.address, self.layout.span_bytes)
 
     @property
     def has_witness(self) -> bool:
@@ -158,6 +166,8 @@ class Machine:
         self.on_skip: Callable[[str], object] = lambda name: None
         self._substitutes: set[tuple[str, str]] = set()
         self.user_pid = 0  # the process that has initialized CUDA
+        self._pid = os.getpid()  # Each allocation needs it, and a system call is slow.
+        os.register_at_fork(after_in_child=lambda: setattr(self, "_pid", os.getpid()))
         self._visible: list[int] = []
         self.computed = self.skipped = self.flops = 0
         self.recorder = recording.Recorder()
@@ -193,8 +203,8 @@ class Machine:
         """Initialize CUDA. Raises RuntimeError if a parent did so before forking, or for a hidden device."""
         if not self.user_pid:
             self._visible = self.visible()
-            self.user_pid = os.getpid()
-        if self.user_pid != os.getpid():
+            self.user_pid = self._pid
+        if self.user_pid != self._pid:
             raise RuntimeError(
                 "Cannot re-initialize CUDA in forked subprocess: use the 'spawn' start method, or keep the "
                 "workers of a DataLoader on the CPU"
@@ -262,7 +272,7 @@ class Machine:
                 block = self._host.allocate(size, HOST)
                 block.has_values, self._pinned[block.address] = True, block
                 return block.address
-            device, capture = stream % MAX_DEVICES, self.capturing(stream)
+            device, capture = stream % MAX_DEVICES, self.capture and self.capturing(stream)
             self.use(device)
             allocator = self.allocators[device]
             allocator.limit_bytes = self._limit_bytes(device)
@@ -295,7 +305,7 @@ class Machine:
 
     def collect(self) -> None:
         """Free the memory and the events that torch has released. Call it with the lock."""
-        for address in self.backend.released():
+        while address := self.backend.next_released():
             if address < 0:
                 self._events.pop(-address, None)
                 continue
@@ -335,26 +345,28 @@ class Machine:
             if block is not None and stream != block.pool[0] and stream not in block.recorded_streams:
                 block.recorded_streams += (stream,)
 
-    def access(self, tensor: Tensor, writes: bool = False, exact: bool = False) -> Access:
+    def access(
+        self, tensor: Tensor, writes: bool = False, exact: bool = False, layout: Layout | None = None
+    ) -> Access:
         """Describe a read or write of ``tensor``. Raises RuntimeError if its memory has been freed.
 
         The first access to an allocation decides, by its size, whether the mock stores its data. ``exact``
         says that real values are written, in which case a tensor of indices may be larger and still be
-        stored.
+        stored. Give the tensor's ``layout`` if you have it.
         """
-        if not tensor.numel():
-            return Access(tensor, None, writes)
-        if not tensor.is_cuda:
-            return Access(tensor, self._pinned_block(tensor.data_ptr()), writes)
-        block = self._blocks.get(tensor.data_ptr() - int(tensor.storage_offset()) * tensor.itemsize)
-        if block is None:
+        layout = layout or layout_of(tensor)
+        address = tensor.data_ptr()
+        if not layout.nbytes:
+            block = None
+        elif not layout.is_cuda:
+            block = self._pinned_block(address)
+        elif (block := self._blocks.get(address - int(tensor.storage_offset()) * layout.item_bytes)) is None:
             raise RuntimeError(f"CUDA error: illegal memory access: {list(tensor.shape)} has no storage")
-        if block.has_values is None:
-            block.dtype = tensor.dtype
-            inexact = tensor.dtype.is_floating_point or tensor.dtype.is_complex
-            factor = INDEX_FACTOR if exact and tensor.dtype in INDEX_TYPES else INTEGER_FACTOR
-            block.has_values = block.requested <= self.compute_bytes * (1 if inexact else factor)
-        return Access(tensor, block, writes)
+        elif block.has_values is None:
+            block.dtype = layout.dtype
+            factor = INDEX_FACTOR if exact and layout.dtype in INDEX_TYPES else INTEGER_FACTOR
+            block.has_values = block.requested <= self.compute_bytes * (1 if layout.is_inexact else factor)
+        return Access(tensor, layout, address, block, writes)
 
     # -- work ----------------------------------------------------------------------------------
 
@@ -375,11 +387,11 @@ class Machine:
             if access.writes and access.block is not None and not access.has_values:
                 access.block.missed_writes += 1  # ``witnesses.follow`` takes that back
         operation = Operation(name, program_place(), stream, self.streams.tick(stream))
-        for tensor, block, writes in accesses:
-            if block is not None and self._checks_races:
-                block.written |= writes
-                region = Region(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.itemsize)
-                for race in block.history.access(operation, region, writes, self.streams):
+        for access in accesses if self._checks_races else ():
+            if (block := access.block) is not None:
+                block.written |= access.writes
+                region = access.address, access.layout, access.writes
+                for race in block.history.access(operation, region, self.streams):
                     self._report(race)
 
     def as_hardware(self, damage: Action) -> None:
@@ -485,15 +497,36 @@ class Machine:
 
 def spread_invented(accesses: Sequence[Access]) -> None:
     """Mark an operation's outputs as holding placeholders, if it is skipped or reads placeholders."""
-    blocks = [(block, writes) for _, block, writes in accesses if block is not None]
-    if any(block.invented or not block.has_values for block, _ in blocks):
-        for block, writes in blocks:
-            block.invented |= writes
+    for access in accesses:
+        if (block := access.block) is not None and (block.invented or not block.has_values):
+            mark_invented(accesses)
+            return
+
+
+def mark_invented(accesses: Sequence[Access]) -> None:
+    for access in accesses:
+        if access.writes and access.block is not None:
+            access.block.invented = True
 
 
 def host_view(tensor: Tensor) -> Tensor:
     """Return a CPU tensor that shares the memory of ``tensor``. It does not keep that memory allocated."""
     view: Tensor = torch.ops.mock_gpu.host_view.default(tensor) if tensor.is_cuda else tensor
+    return view
+
+
+def shared_view(tensor: Tensor) -> Tensor:
+    """Return a ``host_view`` that other callers get too, so its shape and strides must stay as they are.
+
+    It stays valid after a free, because the allocator never unmaps memory.
+    """
+    if not tensor.is_cuda:
+        return tensor
+    key = tensor.data_ptr(), tensor.storage_offset(), layout_of(tensor), tensor.is_conj(), tensor.is_neg()
+    if (view := _shared_views.get(key)) is None:
+        if len(_shared_views) >= MAX_SHARED_VIEWS:
+            _shared_views.clear()
+        view = _shared_views[key] = host_view(tensor)
     return view
 
 

@@ -81,7 +81,7 @@ def _lazy_kernel(machine: Machine, name: str) -> Callable[..., Any]:
     def kernel() -> Kernel:
         return Kernel(machine, operator_named("aten", name))
 
-    return lambda *args, **kwargs: kernel()(*args, **kwargs)
+    return lambda *args, **kwargs: kernel().run(args, kwargs)
 
 
 def _record_stream(machine: Machine, tensor: Tensor, stream: torch.Stream) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from functools import cache
-from types import CodeType, FrameType
+from functools import cache, lru_cache
+from types import FrameType
 
 import torch
 
@@ -20,6 +20,7 @@ _LIBRARIES = {
     "optim/": "temporaries of the optimizer",
 }
 _CALL = torch.nn.Module._wrapped_call_impl
+_MODULE_GLOBALS = vars(torch.nn.modules.module)
 
 
 def origin(size: int) -> str:
@@ -34,17 +35,25 @@ def origin(size: int) -> str:
     frame: FrameType | None = sys._getframe(1)
     built_in = ""
     while frame is not None:
-        if frame.f_code is _CALL.__code__:
-            kind = type(_unwrapped(frame.f_locals["self"]))
-            if not kind.__module__.startswith("torch.") or kind.__name__.startswith("FSDP"):
-                return f"activations of {kind.__name__.removeprefix('FSDP')}"
-            built_in = built_in or f"activations of {kind.__name__}"
-        elif library := _library(frame.f_code):
+        if (names := frame.f_globals) is _MODULE_GLOBALS and frame.f_code is _CALL.__code__:
+            kind: type = type(_unwrapped(frame.f_locals["self"]))
+            label, is_built_in = _activations(kind)
+            if not is_built_in:
+                return label
+            built_in = built_in or label
+        elif library := _library(names.get("__file__")):
             return built_in or library
         frame = frame.f_back
     if in_backward() and not built_in:
         return "temporaries of the backward pass"
     return built_in or f"tensors from {program_place()}"
+
+
+@lru_cache(1024)
+def _activations(kind: type) -> tuple[str, bool]:
+    """Return the label for the activations of a class of modules, and whether it is one of torch's own."""
+    is_built_in = kind.__module__.startswith("torch.") and not kind.__name__.startswith("FSDP")
+    return f"activations of {kind.__name__.removeprefix('FSDP')}", is_built_in
 
 
 def _unwrapped(module: torch.nn.Module) -> torch.nn.Module:
@@ -54,10 +63,10 @@ def _unwrapped(module: torch.nn.Module) -> torch.nn.Module:
 
 
 def in_backward() -> bool:
-    return bool(torch._C._current_graph_task_id() != -1)
+    return torch._C._current_graph_task_id() != -1
 
 
 @cache
-def _library(code: CodeType) -> str:
-    path = code.co_filename.removeprefix(_TORCH)
+def _library(file: str | None) -> str:
+    path = (file or "").removeprefix(_TORCH)
     return next((name for folder, name in _LIBRARIES.items() if path.startswith(folder)), "")

@@ -14,23 +14,26 @@ PERIOD = 262_147  # a prime, so that the rows of a matrix differ
 
 
 @cache
-def _pattern() -> Tensor:
+def _pattern(dtype: torch.dtype, periods: int) -> Tensor:
     """Return the fixed random values near 1 that fill the outputs of skipped operations. The first is exactly
     1. They vary so that MoE routers spread their tokens."""
     values = 0.5 + torch.rand(PERIOD, dtype=torch.float32, generator=torch.Generator().manual_seed(0))
     values[0] = 1.0
-    return values
+    return values.to(dtype).repeat(periods)
+
+
+@lru_cache(maxsize=1024)
+def _shaped_pattern(shape: torch.Size, dtype: torch.dtype) -> Tensor:
+    periods = 1 << (shape.numel() // PERIOD).bit_length()  # a power of two, so that few patterns are kept
+    return _pattern(dtype, periods)[: shape.numel()].view(shape)
 
 
 def fill(target: Tensor, constant: float = 0) -> None:
     """Fill a CPU tensor with placeholders: ``constant`` for integers and booleans, else numbers near 1."""
-    count = target.numel()
-    if not is_inexact(target):
-        target.fill_(constant)
-    elif count <= PERIOD:
-        target.copy_(_pattern()[:count].view(target.shape))
+    if is_inexact(target):
+        target.copy_(_shaped_pattern(target.shape, target.dtype))
     else:
-        target.copy_(_pattern().repeat(-(-count // PERIOD))[:count].view(target.shape))
+        target.fill_(constant)
 
 
 def fill_indices(target: Tensor, dim: int, choices: int) -> None:
@@ -59,7 +62,7 @@ def routing(tokens: int, chosen: int, experts: int, skew: float) -> Tensor:
 
 def uniform(access: Access) -> Tensor:
     """Return a constant CPU tensor, expanded from a scalar, for a mock tensor whose data is not stored."""
-    tensor, block, _ = access
+    tensor, block = access.tensor, access.block
     value = int(is_inexact(tensor)) if block is None or block.constant is None else block.constant
     return torch.full((), value, dtype=tensor.dtype).expand(tensor.shape)
 

@@ -18,7 +18,10 @@ def program_place() -> str:
     """Return ``file:line`` of the innermost frame outside torch, or else the running node of autograd."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
-        if name := _program_file(frame.f_code.co_filename):
+        # Reading ``f_code`` calls every audit hook, so the module's file rules a frame out first.
+        if _program_file(frame.f_globals.get("__file__")) and (
+            name := _program_file(frame.f_code.co_filename)
+        ):
             return f"{name}:{frame.f_lineno}"
         frame = frame.f_back
     node = torch._C._current_autograd_node()
@@ -26,7 +29,9 @@ def program_place() -> str:
 
 
 @cache
-def _program_file(path: str) -> str:
+def _program_file(path: str | None) -> str:
+    if path is None:
+        return "generated code"
     if path.startswith(_LIBRARY):
         return ""
     return path.rpartition("site-packages" + os.sep)[2].removeprefix(os.getcwd() + os.sep)

@@ -170,9 +170,9 @@ class MockGroup(_Group):  # type: ignore[misc]
                 )
                 if gpu and self._size > 1:
                     machine.communicators.add(self._name)
-                for _, block, _ in accesses:
-                    if block is not None and stream is self._streams.get(device):
-                        machine.record_stream(block.address, stream_key(stream))
+                for access in accesses:
+                    if access.block is not None and stream is self._streams.get(device):
+                        machine.record_stream(access.block.address, stream_key(stream))
             views = [host_view(access.tensor) if access.has_values else None for access in accesses]
         own, results = views[: len(inputs)], views[len(inputs) :]
         collective = Collective(self.exchange, self._own, call, program_place(), own, results, gpu)

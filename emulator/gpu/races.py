@@ -3,49 +3,44 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
+import msgspec
 import numpy as np
 
 from ..timing.recording import stream_name
+from .layouts import Layout
 from .streams import Clock, Stream, Streams
 
 MAX_REGIONS = 4096  # remembered for each allocation and stream
 MAX_OVERLAP_WORK: Any = 100_000  # numpy's stubs allow only 0 and -1
 _LOG_VARIABLE = "_MOCK_GPU_RACE_LOG"  # a file by which this project's tests see the races of all processes
+Region: TypeAlias = tuple[int, Layout, bool]  # a tensor's address and layout, and whether it is written
 
 
-class Region(NamedTuple):
-    """Describes which bytes a tensor occupies. Strides are in elements."""
-
-    address: int
-    shape: tuple[int, ...]
-    strides: tuple[int, ...]
-    item_bytes: int
-
-    @property
-    def end(self) -> int:
-        last = sum((size - 1) * stride for size, stride in zip(self.shape, self.strides, strict=True))
-        return self.address + (last + 1) * self.item_bytes
-
-    def overlaps(self, other: Region) -> bool:
-        """Return whether two regions share a byte. It is exact for interleaved ones too, such as columns."""
-        if self.end <= other.address or other.end <= self.address:
-            return False
-        try:
-            return bool(np.shares_memory(self._array(), other._array(), MAX_OVERLAP_WORK))
-        except np.exceptions.TooHardError:
-            return True
-
-    def _array(self) -> Any:
-        strides = tuple(stride * self.item_bytes for stride in self.strides)
-        layout = {"shape": tuple(self.shape), "strides": strides, "typestr": f"|V{self.item_bytes}"}
-        return np.asarray(SimpleNamespace(__array_interface__={"data": (self.address, True), **layout}))
+def _conflict(one: Region, other: Region) -> bool:
+    """Return whether two regions share a byte that one writes. It is exact for interleaved ones too."""
+    (start, layout, writes), (other_start, other_layout, wrote) = one, other
+    if not (writes or wrote):
+        return False
+    if start + layout.span_bytes <= other_start or other_start + other_layout.span_bytes <= start:
+        return False
+    try:
+        return bool(
+            np.shares_memory(_array(start, layout), _array(other_start, other_layout), MAX_OVERLAP_WORK)
+        )
+    except np.exceptions.TooHardError:
+        return True
 
 
-class Operation(NamedTuple):
+def _array(address: int, layout: Layout) -> Any:
+    strides = tuple(stride * layout.item_bytes for stride in layout.strides)
+    interface = {"shape": tuple(layout.shape), "strides": strides, "typestr": f"|V{layout.item_bytes}"}
+    return np.asarray(SimpleNamespace(__array_interface__={"data": (address, True), **interface}))
+
+
+class Operation(msgspec.Struct, gc=False):
     """Names one queued operation. ``tick`` is its number on its stream, and ``place`` its source line."""
 
     name: str
@@ -77,46 +72,55 @@ class Race(NamedTuple):
                 file.write(f"{self}\n")
 
 
-class History:
-    """Records the accesses to one block of memory, by its present tensor and by earlier ones."""
+class History(msgspec.Struct, gc=False):
+    """Records the accesses to one block of memory, by its present tensor and by earlier ones.
 
-    __slots__ = ("_live", "_freed")
+    freed:  for each stream, the start and the end of the earlier tensor that it used last, and that use
+    live:   for each stream, its accesses to the present tensor, oldest first
+    """
 
-    def __init__(self) -> None:
-        self._live: dict[Stream, dict[tuple[Region, bool], Operation]] = {}  # oldest first
-        self._freed: dict[Stream, tuple[int, int, Operation]] = {}  # start, end, last access
+    freed: dict[Stream, tuple[int, int, Operation]] = {}
+    live: dict[Stream, dict[Region, Operation]] = {}
 
-    def access(self, operation: Operation, region: Region, writes: bool, streams: Streams) -> Iterator[Race]:
-        """Record an access, and yield the races that it is part of."""
-        own = operation.stream
-        for stream, accesses in self._live.items():
+    def access(self, operation: Operation, region: Region, streams: Streams) -> list[Race]:
+        """Record an access, and return the races that it is part of."""
+        own, races = operation.stream, []
+        for stream in self.live:
             if stream != own:
                 ordered = streams.ordered_ticks(stream, own)
-                for (other, wrote), earlier in reversed(accesses.items()):
+                for other, earlier in reversed(self.live[stream].items()):
                     if earlier.tick <= ordered:
                         break
-                    if (writes or wrote) and region.overlaps(other):
-                        yield Race(earlier, operation, False)
+                    if _conflict(region, other):
+                        races.append(Race(earlier, operation, False))
                         break
-        for stream, (start, end, earlier) in self._freed.items():
-            if writes and stream != own and earlier.tick > streams.ordered_ticks(stream, own):
-                if region.address < end and start < region.end:
-                    yield Race(earlier, operation, True)
-        accesses = self._live.setdefault(own, {})
-        accesses.pop((region, writes), None)
-        accesses[region, writes] = operation
-        if len(accesses) > MAX_REGIONS:
-            del accesses[next(iter(accesses))]
+        address, layout, writes = region
+        for stream in self.freed if writes else ():
+            if stream != own:
+                start, end, earlier = self.freed[stream]
+                overlaps = address < end and start < address + layout.span_bytes
+                if overlaps and earlier.tick > streams.ordered_ticks(stream, own):
+                    races.append(Race(earlier, operation, True))
+        if accesses := self.live.get(own):
+            accesses.pop(region, None)
+            accesses[region] = operation
+            if len(accesses) > MAX_REGIONS:
+                del accesses[next(iter(accesses))]
+        else:
+            self.live[own] = {region: operation}
+        return races
 
-    def free(self, start: int, end: int, awaited: Clock) -> None:
+    def free(self, start: int, end: int, awaited: Clock | None) -> None:
         """Note that the block's tensor was freed. The work that ``awaited`` covers ends before any reuse."""
-        for stream, accesses in self._live.items():
-            if (last := next(reversed(accesses.values()))).tick > awaited.get(stream, 0):
-                self._freed[stream] = start, end, last
-        self._live = {}
+        for stream, accesses in self.live.items():
+            _, last = accesses.popitem()
+            if not awaited or last.tick > awaited.get(stream, 0):
+                self.freed[stream] = start, end, last
+        self.live.clear()
 
     def inherit(self, other: History) -> None:
-        """Copy each stream's latest access from the history ``other``, when memory blocks split or merge."""
-        for stream, access in other._freed.items():
-            if stream not in self._freed or self._freed[stream][2].tick < access[2].tick:
-                self._freed[stream] = access
+        """Copy each stream's latest access from the history ``other``, when memory blocks merge."""
+        freed = self.freed
+        for stream, access in other.freed.items():
+            if stream not in freed or freed[stream][2].tick < access[2].tick:
+                freed[stream] = access

@@ -49,6 +49,7 @@ MAX_DIMS = 25  # of the kernels that index a tensor themselves
 MAX_CATEGORIES = 1 << 24
 CHECKED_FLOATS = (torch.float16, torch.bfloat16, torch.float32)
 WRITE_A_NUMBER = ("fill_", "masked_fill_", "index_fill_", "scatter", "scatter_")
+CHECK_A_NUMBER = (*WRITE_A_NUMBER, "uniform_", "random_", "bernoulli_", "native_dropout")
 FLOAT8 = (torch.float8_e4m3fn, torch.float8_e5m2)
 NCCL_LACKS = (torch.int16, torch.uint16)
 
@@ -287,10 +288,11 @@ def _overflows(value: complex, dtype: torch.dtype) -> bool:
 
 def check_overlap(target: Tensor, source: Tensor, same_is_safe: bool = True) -> None:
     """Raise RuntimeError if a kernel would overwrite elements of ``source`` that it has yet to read."""
-    spans = [(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes) for tensor in (target, source)]
-    overlap = max(start for start, _ in spans) < min(end for _, end in spans)
-    same = same_is_safe and spans[0] == spans[1] and target.stride() == source.stride()
-    if overlap and not same and _is_dense(target) and _is_dense(source):
+    ahead, written, read = target.data_ptr() - source.data_ptr(), target.nbytes, source.nbytes
+    if not (-written < ahead < read and written and read):
+        return
+    same = same_is_safe and not ahead and written == read and target.stride() == source.stride()
+    if not same and _is_dense(target) and _is_dense(source):
         raise RuntimeError(
             "unsupported operation: some elements of the input tensor and the written-to tensor refer to a "
             "single memory location: clone() the tensor first"

@@ -16,7 +16,7 @@ from ..timing.work import Work
 from . import placeholders
 from .calls import leaves, map_tensors
 from .cuda_module import replace
-from .machine import Access, Machine, PlainTorch, host_view
+from .machine import Access, Machine, PlainTorch, host_view, mark_invented
 from .triton_products import has_descriptor, launch_flops
 from .workloads import distinct_bytes
 
@@ -86,9 +86,8 @@ def _launch(machine: Machine, kernel: Any, /, *args: Any, grid: Any, warmup: boo
             raise ValueError(f"Pointer argument of {name} cannot be accessed from Triton (cpu tensor?)")
         accesses = [machine.access(tensor) for tensor in tensors]
         # A kernel does not declare its outputs. Those that nothing has written yet can only be outputs.
-        accesses = [
-            access._replace(writes=bool(access.block and not access.block.written)) for access in accesses
-        ]
+        for access in accesses:
+            access.writes = bool(access.block and not access.block.written)
         stream = machine.backend.current_stream(-1)
         flops = launch_flops(kernel, tensors, grid, args, kwargs) if machine.recorder.active else 0
         work = Work(name, "triton", flops, sum(distinct_bytes(tensor) for tensor in tensors))
@@ -117,13 +116,12 @@ def skip_kernel(machine: Machine, name: str, accesses: Sequence[Access], work: W
     """Queue a kernel that computes nothing, and fills its uninitialized outputs with placeholder values. The
     caller must hold the machine's lock."""
     stream = machine.backend.current_stream(-1)
-    outputs = [(tensor, block) for tensor, block, writes in accesses if writes and block is not None]
+    outputs = [(each.tensor, each.block) for each in accesses if each.writes and each.block is not None]
     new = [host_view(tensor) for tensor, block in outputs if block.has_values and not block.written]
     machine.skipped += 1
     machine.on_skip(name)
     machine.enqueue(name, stream, accesses, work)
-    for _, block in outputs:
-        block.invented = True
+    mark_invented(accesses)
     machine.submit(stream, partial(_fill, new))
 
 

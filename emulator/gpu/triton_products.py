@@ -37,7 +37,7 @@ def launch_flops(
         return 0
     if has_descriptor(args, kwargs):
         return guessed_product_flops(tensors)  # The interpreter would copy the tensor of a descriptor.
-    key = kernel.fn, repr(Call(args, kwargs).signature(False)), None if callable(grid) else tuple(grid)
+    key = kernel.fn, repr(Call(args, kwargs).signature(False)[0]), None if callable(grid) else tuple(grid)
     if key not in _counted:
         if len(_counted) >= MAX_SIGNATURES:
             _counted.clear()

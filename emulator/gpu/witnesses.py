@@ -138,7 +138,7 @@ def _compute(function: Callable[..., Any], call: Call, results: list[Tensor]) ->
 def _runs_written(machine: Machine, target: Access, sources: list[Access] | None) -> list[tuple[int, int]]:
     """Return the (offset, count) of the stored elements of ``target``. It is overwritten from ``sources``,
     or changed in place if that is None."""
-    tensor, block, _ = target
+    tensor, block = target.tensor, target.block
     assert block is not None
     start, item = tensor.data_ptr(), tensor.itemsize
     if not block.spans:
@@ -163,7 +163,7 @@ def _runs_written(machine: Machine, target: Access, sources: list[Access] | None
 
 
 def _inside(access: Access) -> list[Span]:
-    tensor, block, _ = access
+    tensor, block = access.tensor, access.block
     start = tensor.data_ptr()
     alike = (span for span in (block.spans if block else ()) if span.dtype == tensor.dtype)
     return [span for span in alike if start <= span.start and span.end <= start + tensor.nbytes]
@@ -195,7 +195,7 @@ def _run_of(lead: Tensor, offset: int, count: int, access: Access) -> Tensor:
 
 def _elements(access: Access, offset: int, count: int) -> Tensor:
     """Return ``count`` elements in the order of memory, as a view if they are stored on the device."""
-    tensor, block, _ = access
+    tensor, block = access.tensor, access.block
     address = tensor.data_ptr() + offset * tensor.itemsize
     if block is None:  # pageable memory may be freed before the operation runs
         return _memory(address, count, tensor.dtype).clone()
