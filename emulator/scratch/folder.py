@@ -31,6 +31,7 @@ REFUSED, TRIED, DROPPED, GAP = KINDS = "refused", "tried", "dropped", "gap"  # o
 # Their writers do without: git refreshes its index, fontconfig its cache, and the Hub's client its notes.
 DISPENSABLE: Final = re.compile(r"/\.git/.*\.lock$|^/var/cache/|/huggingface/\.[^/]*$")
 SHARED_MEMORY: Final = "/dev/shm"
+KNOWN_FOLDERS: Final = 4096  # of caches, which a process searches for checkpoints only once
 MAX_LINKS: Final = 40  # in a path, as in the kernel
 
 
@@ -100,7 +101,7 @@ class Scratch(NamedTuple):
         """Return whether the script may make ``change`` to the absolute ``path``, and note a refusal. The
         mirror's links on the way to it become copies first."""
         # /dev/stdout and /proc/self would mean this process, which is not the script's.
-        if _is_in(str(path), ("/dev", "/proc")) and not _is_in(str(path), (SHARED_MEMORY,)):
+        if is_in(path, "/dev", "/proc") and not is_in(path, SHARED_MEMORY):
             return True
         exists = os.path.exists(path) if change.follows else os.path.lexists(path)
         if change.must_exist == (not exists) or not os.path.isdir(path.parent):
@@ -108,7 +109,7 @@ class Scratch(NamedTuple):
         if self._is_free(real := _real(path, change)):
             return True
         if "__pycache__" in path.parts:  # Python does without
-            return _is_in(real, self.code)
+            return is_in(real, *self.code)
         with contextlib.suppress(OSError), self.locked():
             for _ in range(MAX_LINKS):
                 if self._is_free(_real(path, change)):
@@ -122,11 +123,11 @@ class Scratch(NamedTuple):
         return False
 
     def _is_free(self, real: str) -> bool:
-        if _is_in(real, (self.run, self.temporary)):
+        if is_in(real, self.run, self.temporary):
             return True
-        if _is_in(real, (SHARED_MEMORY,)) and CHECKPOINT.search(real):  # a real job may resume from there
+        if is_in(real, SHARED_MEMORY) and CHECKPOINT.search(real):  # a real job may resume from there
             return False
-        if _is_in(real, (SHARED_MEMORY, *self.caches)):
+        if is_in(real, SHARED_MEMORY, *self.caches):
             return not self._holds_checkpoint(real)
         return os.path.exists(real) and not (
             os.path.isfile(real) or os.path.isdir(real) or os.path.islink(real)
@@ -136,26 +137,19 @@ class Scratch(NamedTuple):
         """Return whether a path is or holds a file from before the run that may be a checkpoint. A user may
         have named a whole volume as a cache."""
         began_unix_s = os.stat(self.root / LOCK).st_mtime
-        below = (os.path.join(folder, name) for folder, _, names in os.walk(real) for name in names)
-        for file in below if os.path.isdir(real) and not os.path.islink(real) else [real]:
-            with contextlib.suppress(OSError):
-                found, name = os.lstat(file), os.path.basename(file)
-                is_earlier = stat.S_ISREG(found.st_mode) and found.st_size and found.st_mtime < began_unix_s
-                is_named = CHECKPOINT.search(name) and not LOG_FILE.search(name)
-                if is_earlier and (is_named or found.st_size > mirror.FILE_BYTES):
-                    return True
-        return False
+        is_folder = os.path.isdir(real) and not os.path.islink(real)
+        return (_has_checkpoint if is_folder else _is_checkpoint)(real, began_unix_s)
 
     def _replace_link(self, path: Path, change: Change) -> bool:
         """Replace the first link by which ``path`` leaves the mirror. Return False if it has none."""
         for prefix in reversed([path, *path.parents] if change.follows else path.parents):
-            if not os.path.islink(prefix) or _is_in(realpath(prefix), (self.run,)):
+            if not os.path.islink(prefix) or is_in(realpath(prefix), self.run):
                 continue
             link = Path(realpath(prefix.parent), prefix.name)
-            if not link.is_relative_to(self.root) or realpath(link) in self.caches:
+            if not is_in(link, self.root) or realpath(link) in self.caches:
                 continue
             inner = Path(os.path.normpath(link.parent / link.readlink()))
-            if inner.is_relative_to(self.root):  # one of the user's links, which leads to one of ours
+            if is_in(inner, self.root):  # one of the user's links, which leads to one of ours
                 return self._replace_link(inner / path.relative_to(prefix), change)
             if link.is_dir():
                 self._open_folder(link)
@@ -166,7 +160,7 @@ class Scratch(NamedTuple):
 
     def _open_folder(self, link: Path) -> None:
         """In the working folder it may be a dataset, all of which a search from its top must still find."""
-        room = mirror.OPENED_ENTRIES if link.is_relative_to(self.work) else 0
+        room = mirror.OPENED_ENTRIES if is_in(link, self.work) else 0
         if (linked := mirror.replace_by_folder(link, Path(self.run), self.shared, room)) and room:
             gap = f"The script has written into {link.name}, after which a search of it misses {linked[0]}"
             self.note(GAP, gap)
@@ -186,5 +180,23 @@ def _real(path: Path, change: Change) -> str:
     return realpath(path) if change.follows else os.path.join(realpath(path.parent), path.name)
 
 
-def _is_in(path: str, folders: Sequence[str]) -> bool:
-    return any(f"{path}/".startswith(f"{folder}/") for folder in folders)
+def is_in(path: str | Path, *folders: str | Path) -> bool:
+    """Return whether ``path`` is one of the ``folders`` or lies below one, by their names alone."""
+    return any(f"{path}/".startswith(os.path.join(folder, "")) for folder in folders)
+
+
+@functools.lru_cache(KNOWN_FOLDERS)
+def _has_checkpoint(folder: str, began_unix_s: float) -> bool:
+    """The answer lasts for the run, in which the script can neither remove nor move such a file."""
+    below = (os.path.join(parent, name) for parent, _, names in os.walk(folder) for name in names)
+    return any(_is_checkpoint(file, began_unix_s) for file in below)
+
+
+def _is_checkpoint(file: str, began_unix_s: float) -> bool:
+    try:
+        found, name = os.lstat(file), os.path.basename(file)
+    except OSError:
+        return False
+    is_earlier = stat.S_ISREG(found.st_mode) and found.st_size and found.st_mtime < began_unix_s
+    is_named = CHECKPOINT.search(name) and not LOG_FILE.search(name)
+    return bool(is_earlier and (is_named or found.st_size > mirror.FILE_BYTES))

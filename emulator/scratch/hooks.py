@@ -17,7 +17,7 @@ from typing import Any, Final
 from ftruntime.after_import import when_imported
 
 from .changes import CREATE, EDIT, REMOVE, REPLACE, Operand
-from .folder import Scratch, current
+from .folder import Scratch, current, is_in
 from .uploads import drop_uploads
 
 # Python's audit events, by which a process guards itself if the kernel holds no calls.
@@ -63,11 +63,10 @@ def _within_mirror(filename: Any, **options: Any) -> Any:
     real = realpath(filename, **options)
     if (scratch := current()) is None or isinstance(real, bytes):
         return real
-    named, found = Path(os.path.abspath(filename)), Path(real)
-    is_writable = any(found.is_relative_to(folder) for folder in (Path(scratch.run), *scratch.shared))
-    if is_writable or not named.is_relative_to(scratch.root):
+    named = os.path.abspath(filename)
+    if is_in(real, scratch.run, *scratch.shared) or not is_in(named, scratch.root):
         return real
-    return str(scratch.mirrored(real) if found.is_relative_to(scratch.project) else named)
+    return str(scratch.mirrored(real) if is_in(real, scratch.project) else named)
 
 
 def _through_links(rmtree: Any) -> Any:
@@ -76,11 +75,7 @@ def _through_links(rmtree: Any) -> Any:
     @functools.wraps(rmtree)
     def remove(path: Any, *args: Any, **kwargs: Any) -> None:
         scratch, named = current(), Path(os.path.abspath(os.fsdecode(path)))
-        if (
-            scratch
-            and named.is_relative_to(scratch.root)
-            and not Path(realpath(named)).is_relative_to(scratch.run)
-        ):
+        if scratch and is_in(named, scratch.root) and not is_in(realpath(named), scratch.run):
             with contextlib.suppress(OSError):  # this makes the mirror recreate its parents
                 return os.rmdir(path)
             if named.is_symlink():
@@ -102,7 +97,7 @@ def _adapt_datasets() -> None:
             return path
         cuda = sys.modules.get("torch.cuda")
         has_model = cuda is not None and cuda.is_initialized() and cuda.memory_allocated()
-        is_cached = any(Path(realpath(path)).is_relative_to(cache) for cache in scratch.caches)
+        is_cached = is_in(realpath(path), *scratch.caches)
         return (
             path if is_cached and not has_model else os.path.join(scratch.temporary, os.path.basename(path))
         )
