@@ -269,14 +269,28 @@ constexpr size_t LARGE_BYTES = 1 << 20;
 const uintptr_t PAGE = sysconf(_SC_PAGESIZE);
 
 c10::Allocator* usual_allocator;
-auto& mapped_bytes = *new std::unordered_map<void*, size_t>;  // under ``released_mutex``, which survives a fork
+struct Mapping {
+  size_t bytes, hollow_bytes = 0;  // the latter were written, so they would take memory on a real host
+};
+auto& mappings = *new std::unordered_map<void*, Mapping>;  // under ``released_mutex``, which survives a fork
+int64_t hollow_bytes, peak_hollow_bytes;                   // of all mappings, and under the same lock
+
+void count_hollow(const Tensor& tensor) {
+  std::lock_guard lock(released_mutex);
+  auto found = mappings.find(tensor.storage().mutable_data());
+  if (found == mappings.end()) return;
+  auto more = std::min(tensor.nbytes(), found->second.bytes - found->second.hollow_bytes);
+  found->second.hollow_bytes += more;
+  peak_hollow_bytes = std::max(peak_hollow_bytes, hollow_bytes += more);
+}
 
 // Frees memory of any size, because oneDNN gives back bare addresses.
 void unmap(void* address) {
   std::unique_lock lock(released_mutex);
-  auto mapping = mapped_bytes.extract(address);
+  auto mapping = mappings.extract(address);
+  if (mapping) hollow_bytes -= mapping.mapped().hollow_bytes;
   lock.unlock();
-  if (mapping) munmap(address, mapping.mapped());
+  if (mapping) munmap(address, mapping.mapped().bytes);
   else usual_allocator->raw_deallocate(address);
 }
 
@@ -288,7 +302,7 @@ struct HostAllocator final : c10::Allocator {
     void* address = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     if (address == MAP_FAILED) return usual_allocator->allocate(bytes);
     std::lock_guard lock(released_mutex);
-    mapped_bytes[address] = bytes;
+    mappings[address] = {bytes};
     return {address, address, unmap, Device(c10::kCPU)};
   }
   void copy_data(void* target, const void* source, size_t bytes) const override { std::memcpy(target, source, bytes); }
@@ -330,6 +344,7 @@ bool hollow_out(const Tensor& tensor) {
   if (madvise(first, last - first, MADV_DONTNEED)) return false;
   std::memset(begin, 0, first - begin);
   std::memset(last, 0, end - last);
+  count_hollow(tensor);
   return true;
 }
 
@@ -427,6 +442,7 @@ void mock_install(int count, decltype(callback) handler) {
   auto* own = new torch::Library(torch::Library::DEF, "mock_gpu", std::nullopt, __FILE__, __LINE__);
   own->def("host_view(Tensor tensor) -> Tensor", host_view);
   own->def("note_collective(str title, Tensor[] inputs) -> ()", note_collective);
+  own->def("hollow_bytes", [] { return std::tuple(hollow_bytes, peak_hollow_bytes); });
   own->def("default_generator", [](int64_t index) { return default_generators[index]; });
   for (auto key : {c10::DispatchKey::Conjugate, c10::DispatchKey::Negative})
     own->impl("host_view", torch::dispatch(key, torch::CppFunction::makeFallthrough()));

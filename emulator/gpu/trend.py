@@ -33,14 +33,15 @@ class Trend:
     @property
     def growth_bytes(self) -> int:
         """The memory that each step leaves behind. If shapes differ, a longer batch is no growth."""
-        if self.shapes_differ and not _rise(list(self._tensors)):
+        if self.shapes_differ and not rise(list(self._tensors)):
             return 0
-        return round(_rise(list(self._bytes)))
+        return round(rise(list(self._bytes)))
 
 
-def _rise(values: list[int]) -> float:
-    """Return the rise for each value, if the minimum rises from each third of ``values`` to the next."""
-    if not (third := len(values) // 3):
+def rise(values: list[int]) -> float:
+    """Return the rise for each value, if the minimum rises from each third of ``values`` to the next, and
+    the last third has a new maximum."""
+    if not (third := len(values) // 3) or max(values[-third:]) <= max(values[:-third]):
         return 0
     last, middle, first = (min(values[::-1][part * third :][:third]) for part in range(3))
     return max(0, min(last - middle, middle - first)) / third

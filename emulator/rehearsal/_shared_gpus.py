@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from ftruntime.protocol.description import some
 
 from ..gpu.models import CONTEXT_BYTES, format_bytes, parse_gpus
-from .report import GpuUse, Neighbours, Report, Usage
+from .report import GpuUse, Report, Usage
 from .settings import Rehearsal
 
 CAUSES: Final = {
@@ -21,23 +21,13 @@ CAUSES: Final = {
 }
 
 
-def unexamined_use(rehearsal: Rehearsal, reports: Sequence[Report]) -> GpuUse | None:
-    """Return an allocation that may put all ranks of a host on GPU 0, if no rank has run that could show it.
-    For the first rank of a host, that GPU is the right one."""
-    uses = [use for report in reports if isinstance(report, Usage | Neighbours) for use in report.gpus]
-    if not rehearsal.folded or _ranks_on_host(rehearsal) == 1 or any(use.local_rank for use in uses):
-        return None
-    return next((use for use in uses if use.gpu == 0 and use.cause), None)
-
-
 def shared_usages(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[Usage]:
     """Yield a ``Usage`` for each GPU that several ranks share, with the memory of them all."""
-    neighbours = [use for report in reports if isinstance(report, Neighbours) for use in report.gpus]
     for unlimited in (False, True):  # these are two runs
         usages = [each for each in reports if isinstance(each, Usage) and each.unlimited == unlimited]
         uses = [use for usage in usages for use in usage.gpus]
         by_gpu = defaultdict[tuple[str, int], dict[str, GpuUse]](dict)
-        every = (*uses, *_of_folded_ranks(rehearsal, uses, neighbours))
+        every = (*uses, *_of_folded_ranks(rehearsal, uses))
         for use in sorted(every, key=lambda use: use.peak_bytes):  # a restarted rank counts once
             by_gpu[use.host, use.gpu][use.rank] = use
         for _, by_rank in sorted(by_gpu.items()):
@@ -47,22 +37,16 @@ def shared_usages(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[U
                 yield _together(rehearsal, usages, owner, guests)
 
 
-def _ranks_on_host(rehearsal: Rehearsal) -> int:
-    return min(parse_gpus(rehearsal.gpus)[1], rehearsal.ranks)
-
-
 def _meet(rehearsal: Rehearsal, one: GpuUse, other: GpuUse) -> bool:
     """A command that starts its own processes may start them one after the other."""
     return rehearsal.ranks > 1 or (one.began_s < other.ended_s and other.began_s < one.ended_s)
 
 
-def _of_folded_ranks(
-    rehearsal: Rehearsal, uses: Sequence[GpuUse], neighbours: Sequence[GpuUse]
-) -> Iterator[GpuUse]:
+def _of_folded_ranks(rehearsal: Rehearsal, uses: Sequence[GpuUse]) -> Iterator[GpuUse]:
     """Yield what the ranks without the script would allocate, on the hosts of those that ran it. Each uses
     its own GPU as those use theirs, and GPU 0 as any rank does that has another."""
-    on_host = _ranks_on_host(rehearsal)
-    strays = [use for use in (*uses, *neighbours) if use.gpu == 0 and use.local_rank]
+    on_host = rehearsal.ranks_on_host
+    strays = [use for use in uses if use.gpu == 0 and use.local_rank]
     stray = max(strays, key=lambda use: use.peak_bytes, default=None)
     has_one_each = on_host == parse_gpus(rehearsal.gpus)[1]
     for use in uses if rehearsal.folded else ():

@@ -40,17 +40,30 @@ from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
 
 from ..gpu.machine import Machine
-from ..timing._commit import commit_work
+from ..timing._commit import commit_seconds, commit_work
 from ..timing.recording import LAUNCH, SYNC_STREAM
 from ._extra_loaders import LIMIT_S, ExtraLoaders, batch_hash
+from ._job_facts import StartWarnings, model_size, seeking
 from ._shard_survey import common_firsts, survey
 from ._start_phase import Phase, own_phase
 from ._timed_all_reduce import TimedAllReduce
 from ._usual_steps import UsualSteps
 from .fed_samples import StreamCheck, data_ranks
 from .light_ranks import Pass
+from .loop_end import loop_end
 from .progress import busy_file
-from .report import SURVEY_S, OpenedShards, RealPart, Sizes, Unexamined, read_reports, report
+from .report import (
+    SURVEY_S,
+    Job,
+    OpenedShards,
+    RealPart,
+    Seen,
+    Sizes,
+    Unexamined,
+    note_optimizer,
+    read_reports,
+    report,
+)
 from .script_driver import RehearsedDriver
 from .settings import Rehearsal
 from .striking import injector_of
@@ -78,7 +91,7 @@ class RehearsedExecution(Execution):
 
     rehearsal: ClassVar[Rehearsal]
     machine: ClassVar[Machine]
-    _measured = False
+    _measured = _has_trained = False
     _usual: UsualSteps | None = None
     # ``adapt`` finds these, before there is an instance.
     _state: ClassVar[WitnessedState]
@@ -129,6 +142,8 @@ class RehearsedExecution(Execution):
         self._injector = injector_of(self.rehearsal, (me.replica, me.position))
         self._injector.on_doom = self._doom_device
         self._unexamined: set[str] = set()
+        self._warnings = StartWarnings(self.rehearsal.folder, listens=not (me.position or me.life))
+        loop_end.is_managed = True
         self._has_witnesses = bool(self._state.large or self._full_size)
         # No real job may take the state of such a run for its own.
         if not self.rehearsal.replicas and (self._has_witnesses or self.rehearsal.folded):
@@ -159,7 +174,15 @@ class RehearsedExecution(Execution):
         if (totals := body._form.totals) and sum(totals.bucket_bytes) > machine.compute_bytes:
             vars(body)["_tally"] = lambda batches: None  # they are summed in a tensor without values
         if isinstance(feed, IteratedFeed):
+            self._unfold_second_share(feed, parts)
             self._watch_stream(body, layout.batch_ranks, feed)
+        self._model = model_size(trainee, layout)
+
+    def _unfold_second_share(self, feed: IteratedFeed, parts: list[int]) -> None:
+        """Whether a loader splits itself by rank shows only between ranks that train different samples."""
+        seen = {parts[rank] for rank in self.rehearsal.real_ranks}
+        if feed._loader is not None and feed._shares == len(seen) == 1 < len(set(parts)):
+            self.machine.on_folded_peer([next(rank for rank, part in enumerate(parts) if part not in seen)])
 
     def _watch_stream(self, body: Body, ranks: int, feed: IteratedFeed) -> None:
         loaders = ExtraLoaders(feed)
@@ -192,6 +215,8 @@ class RehearsedExecution(Execution):
                 instead = f"compared between processes only for as many shards as they read in {limit_s:g} s"
                 self.machine.substitute("the shards' first batches", instead)
         self._survey_shards(feed, loaders)
+        if not (self.me.life or self.me.position):
+            report(self.rehearsal.folder, Seen(stream=seeking(feed, self.config)))
         return {f"the first batch of shard {n} of {feed._shards}": first for n, first in firsts.items()}
 
     def _survey_shards(self, feed: IteratedFeed, loaders: ExtraLoaders) -> None:
@@ -317,6 +342,7 @@ class RehearsedExecution(Execution):
         for work in steps(self._injector, ordered):
             if work.purpose is Purpose.STEP:
                 own_phase.enter(Phase.FIRST_STEP)
+                self._begin_step()
             for byte in bytes_to_spoil(self._injector, self.trainee):
                 self.machine.as_hardware(partial(byte.bitwise_xor_, FLIPPED_BIT))
             flops = self.machine.flops
@@ -339,6 +365,21 @@ class RehearsedExecution(Execution):
             if not self._measured:
                 self._measure((self.machine.flops - flops) / self.machine.model.peak_flops)
         self._mark_busy(True)
+        loop_end.last_step = self._driver.asked_until or None
+        if self._driver.is_cut and self.rehearsal.replicas:  # an error after the loop would restart a replica
+            loop_end.has_left = True
+        elif self._driver.is_cut:
+            loop_end.is_managed = False
+            loop_end.left()
+
+    def _begin_step(self) -> None:
+        self._warnings.close()
+        if not (self._has_trained or self.me.position):
+            self._has_trained = True
+            until, buckets = self._driver.asked_until or None, len(self._asked.ftar.buckets)
+            commit_s = commit_seconds(self.config.replicas, len(self.trainee.params))
+            report(self.rehearsal.folder, Job(self._model, until, buckets, commit_s))
+        note_optimizer(self.rehearsal.folder, has_stepped=True)  # a ``Job`` may update without one
 
     def _record_commit(self) -> None:
         """Have the predicted step wait for its gradients, and then for the host to commit them."""

@@ -124,7 +124,7 @@ def set_up(
     earlier = _read(folder)
     if earlier and earlier.ranks == options.ranks:  # a restarted launcher knows what the script has asked for
         unfold = (*unfold, *earlier.unfold)
-    faults, real = faults_and_ranks(shape, nodes, file, drawn or 0, seed, unfold, True, KINDS)
+    faults, real = faults_and_ranks(shape, nodes, file, drawn or 0, seed, unfold, True, KINDS, on_host)
     if "notice" in map(kind_of, faults):
         raise ConfigError("a notice ends the nodes, which the launcher cannot start again: use fthsdp run")
     rehearsal = Rehearsal(

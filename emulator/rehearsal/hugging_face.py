@@ -25,6 +25,7 @@ from ftruntime.after_import import when_imported
 
 from ..gpu.cuda_module import replace
 from ..gpu.machine import Machine
+from ._sparse_saves import LARGE_BYTES
 
 MODELING = "transformers.modeling_utils"
 ABSENT = "fthsdp-absent-weights-"  # begins the name of the file that stands for a checkpoint
@@ -64,6 +65,7 @@ def _adapt_transformers(machine: Machine) -> None:
     def load_placeholders(
         model: Any, given: Any, files: Any, load_config: Any, *args: Any, **kwargs: Any
     ) -> Any:
+        is_ours = given is None
         if given is None and files and ABSENT in files[0]:
             os.unlink(files[0])
             name = load_config.pretrained_model_name_or_path
@@ -73,7 +75,10 @@ def _adapt_transformers(machine: Machine) -> None:
             given = dict(_small_weights(machine, files))
         if hub_kernels:
             machine.substitute("kernels from the Hub", "turned off; transformers' own layers ran")
-        return load(model, given, files, load_config, *args, **kwargs)
+        unread = list(given.values()) if is_ours and given else []
+        loaded = load(model, given, files, load_config, *args, **kwargs)
+        _count_on_host(machine, model, unread)
+        return loaded
 
     resolve = partial(_resolve_locally, modeling._get_resolved_checkpoint_files)
     replace(modeling, _get_resolved_checkpoint_files=resolve)
@@ -113,6 +118,21 @@ def _is_large(machine: Machine, shape: Sequence[int]) -> bool:
     return 2 * torch.Size(shape).numel() > machine.compute_bytes
 
 
+def _unread(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+    """Return zeros. Large ones are pages that nobody has written, which count as little towards the host's
+    memory as the files from which a real loader takes one weight at a time."""
+    weight = torch.empty(shape, dtype=dtype, device="cpu")
+    return weight if weight.nbytes >= LARGE_BYTES else weight.zero_()
+
+
+def _count_on_host(machine: Machine, model: Any, unread: Sequence[Tensor]) -> None:
+    """Write the large placeholders that have become the model's own weights, so that they count."""
+    places = {weight.data_ptr() for weight in unread if _is_large(machine, weight.shape)}
+    for weight in model.parameters():
+        if type(weight.data) is Tensor and weight.is_floating_point() and weight.data_ptr() in places:
+            weight.data.zero_()
+
+
 def _small_weights(machine: Machine, files: Sequence[str]) -> Iterator[tuple[str, Tensor]]:
     """Yield the tensors of a checkpoint. Large floating-point ones are not read, and become zeros."""
     for file in files:
@@ -122,7 +142,7 @@ def _small_weights(machine: Machine, files: Sequence[str]) -> Iterator[tuple[str
                 dtype = sys.modules[MODELING].str_to_torch_dtype[header.get_dtype()]
                 if dtype.is_floating_point and _is_large(machine, header.get_shape()):
                     machine.substitute("large weights of from_pretrained", "not read; zeros stood for them")
-                    yield name, torch.zeros(header.get_shape(), dtype=dtype, device="cpu")
+                    yield name, _unread(header.get_shape(), dtype)
                 else:
                     yield name, opened.get_tensor(name)
 
@@ -139,7 +159,7 @@ def _placeholders(machine: Machine, model: Any, quantizer: Any) -> dict[str, Ten
             continue
         quantized = hasattr(meta, "quant_state") or hasattr(meta, "SCB")
         dtype = model.config.dtype if quantized else meta.dtype
-        weight = torch.zeros(meta.shape, dtype=dtype, device="cpu")
+        weight = _unread(meta.shape, dtype)
         if weight.is_floating_point() and not _is_large(machine, meta.shape) and not name.endswith("bias"):
             drawn = INITIAL_DEVIATION * torch.randn(meta.shape, generator=generator, device="cpu")
             weight.copy_(drawn if meta.ndim > 1 else 1 + drawn)  # Vectors are scales and variances.

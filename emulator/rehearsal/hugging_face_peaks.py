@@ -18,6 +18,7 @@ import torch
 from ftruntime.observe import echo
 
 from ..gpu.machine import Machine
+from .loop_end import loop_end
 
 SEARCH_S = 20.0  # for the longest samples of a dataset
 EVALUATION_BATCHES = 100  # if the predictions pile up for compute_metrics
@@ -28,9 +29,8 @@ class _Enough(Exception):
 
 
 class TrainerPeaks:
-    """Ends the program after a Trainer's step, once ``due`` is set.
+    """Ends a Trainer's loop after its step, once ``due`` is set.
 
-    training:  whether a Trainer's loop is running
     ran_longest:  whether the samples differ in length, and the longest of all have run
     covered:   what has run besides the steps
     missed:    what has not
@@ -38,7 +38,7 @@ class TrainerPeaks:
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
-        self.training = self.due = self.ran_longest = False
+        self.due = self.ran_longest = False
         self.covered: list[str] = []
         self.missed = ["a later evaluation", "a later save"]
 
@@ -51,13 +51,14 @@ class TrainerPeaks:
         def watched(trainer: Any, *args: Any, **kwargs: Any) -> Any:
             callback = module.TrainerCallback()
             callback.on_step_end = lambda *_, **given: self._end(trainer, callback, given["train_dataloader"])
-            trainer.add_callback(callback)
             # Under fthsdp's adapter, a backward pass must belong to a step of the job.
-            self.training = not any(kind.__module__.startswith("fthsdp.") for kind in type(trainer).__mro__)
+            if not any(kind.__module__.startswith("fthsdp.") for kind in type(trainer).__mro__):
+                trainer.add_callback(callback)
+            loop_end.is_managed = True
             try:
                 return loop(trainer, *args, **kwargs)
             finally:
-                self.training = False
+                loop_end.is_managed = False
                 trainer.remove_callback(callback)
 
         module.Trainer._inner_training_loop = watched
@@ -66,12 +67,17 @@ class TrainerPeaks:
         if not self.due:
             return
         self.covered, self.missed = [], ["a later save"]
+        metrics = trainer.compute_metrics
         self._try("the longest batch", lambda: self._train(trainer, loader))
         if trainer.args.do_eval and trainer.eval_dataset is not None:
             self._try("an evaluation", lambda: self._evaluate(trainer, callback))
         else:
             self.missed.insert(0, "a later evaluation")
-        raise SystemExit(0)
+        trainer.compute_metrics = metrics
+        loop_end.last_step = trainer.state.max_steps
+        loop_end.left()
+        trainer.control.should_training_stop = True
+        trainer.args.eval_strategy = type(trainer.args.eval_strategy)("no")  # it has just had one
 
     def _try(self, what: str, run: Callable[[], str]) -> None:
         try:

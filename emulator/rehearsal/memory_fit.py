@@ -6,11 +6,15 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ..gpu.models import MODELS, allowance_bytes, format_bytes
-from .report import Report, Usage
+from .host_fit import HostFit, host_fit, on_hosts
+from .planning import Caveat
+from .report import Blame, Optimizing, Report, Usage
 from .settings import Rehearsal
 
-LONGEST_RUN_STEPS = 1_000_000  # Growth that does not fill the GPU in so many steps is not mentioned.
+LONGEST_RUN_STEPS = 1_000_000  # of a job whose end is not known
 MEASURED_STEPS = 3  # from the step that ran out of memory
 ROUNDING = 0.02  # Blocks split otherwise without a limit, so that run counts even with a slightly lower peak.
 NAMED_PURPOSES = 3
@@ -21,15 +25,24 @@ class Fit(NamedTuple):
     """Holds whether the program fits into its GPUs, the bytes to spare, and the summary's first line.
 
     fits:     None if the rehearsal cannot tell
-    caveats:  what the answer covers, and the reasons why the real run may need more
+    warnings: what the answer covers, and the reasons why the real run may need more
     need:     how much of a GPU's memory a program that fits takes, as "1.31 GiB of 79.00 GiB"
+    problem:  why it does not fit, if the program has not failed of that
+    subject:  the memory of which the verdict speaks
     """
 
     fits: bool | None
     spare_bytes: int | None
     verdict: str
-    caveats: tuple[str, ...] = ()
+    warnings: tuple[Caveat, ...] = ()
     need: str = ""
+    host: HostFit | None = None
+    problem: str = ""
+    subject: str = "GPU memory"
+
+    @property
+    def caveats(self) -> list[str]:
+        return [warning.text for warning in self.warnings]
 
     @property
     def doubts(self) -> list[str]:
@@ -41,6 +54,13 @@ class Fit(NamedTuple):
         return "; ".join((self.verdict, *self.caveats))
 
 
+class Leak(NamedTuple):
+    """Growing memory that fills a GPU or a host at ``step``, and the ``words`` that say so."""
+
+    step: int
+    words: str
+
+
 def usages_in(reports: Sequence[Report]) -> list[Usage]:
     return [report for report in reports if isinstance(report, Usage)]
 
@@ -50,6 +70,46 @@ def mock_error(reports: Sequence[Report]) -> str:
     return next(
         (each.mock_error for each in usages_in(reports) if each.mock_error and not each.unlimited), ""
     )
+
+
+def has_idle_optimizer(reports: Sequence[Report]) -> bool:
+    """Return whether the program has made an optimizer, and has trained no step."""
+    return Optimizing(False) in reports and Optimizing(True) not in reports
+
+
+def is_failure_of_short_run(reports: Sequence[Report]) -> bool:
+    """Return whether the program has failed only after a loop that ``--steps`` has ended, and in a way that
+    the missing steps may explain."""
+    usages = usages_in(reports)
+    blames = {usage.blame for usage in usages if usage.peak_bytes}  # a launcher only repeats them
+    has_left = any(usage.covered for usage in usages)
+    is_refused = any(usage.refused_bytes for usage in usages)
+    return has_left and Blame.SHORT_RUN in blames and Blame.PROGRAM not in blames and not is_refused
+
+
+def leaks(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[Leak]:
+    """Yield the growth that would end a job which ``--steps`` has cut short."""
+    usages = usages_in(reports)
+    if not (cut := [usage for usage in usages if usage.covered]):
+        return
+    last_step, steps = cut[0].last_step, max(usage.steps for usage in cut)
+    end = f"of {last_step:,}" if last_step else "(if the job ends sooner, leave --steps out)"
+    rooms = [("a GPU", u.capacity_bytes - needed_bytes(rehearsal, u), u.growth_bytes) for u in cut]
+    if host := host_fit(rehearsal, reports):
+        growth = max(sum(use.growth_bytes for use in uses) for uses in on_hosts(rehearsal, reports))
+        rooms.append(("a host", host.capacity_bytes - host.needed_bytes, growth))
+    for name, spare_bytes, growth in rooms:
+        step = steps + spare_bytes // max(1, growth) + 1
+        if growth and spare_bytes >= 0 and step <= (last_step or LONGEST_RUN_STEPS):
+            grows = f"memory grows by {format_bytes(growth)} a step"
+            yield Leak(step, f"{grows}, and fills {name} at about step {step:,} {end}")
+
+
+def without_growth(report: Report) -> Report:
+    """Return ``report`` without the growth that it has seen, which a longer run has measured better."""
+    if not isinstance(report, Usage):
+        return report
+    return replace(report, growth_bytes=0, host=report.host and replace(report.host, growth_bytes=0))
 
 
 def without_limit(rehearsal: Rehearsal, reports: Sequence[Report]) -> Rehearsal | None:
@@ -75,7 +135,27 @@ def needed_bytes(rehearsal: Rehearsal, usage: Usage) -> int:
 
 
 def judge(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
-    """Judge each rank's memory. ``trained`` says that the peak includes the state of an optimizer."""
+    """Judge the GPUs and the hosts. ``trained`` says that the peak includes the state of an optimizer."""
+    host = host_fit(rehearsal, reports)
+    fit = _judge_gpus(rehearsal, reports, failed, trained)._replace(host=host)
+    if fit.fits is False:
+        return fit
+    if host is not None and not host.fits:
+        verdict = host.verdict + (f"; a GPU needs {fit.need}" if fit.need else "")
+        problem = "the job runs out of host memory"
+        return Fit(False, None, verdict, fit.warnings, host=host, problem=problem, subject="host memory")
+    if fit.fits and (leak := min(leaks(rehearsal, reports), default=None)):
+        verdict = f"DOES NOT FIT: {leak.words}; until now a GPU needs {fit.need}"
+        problem = "the script keeps tensors of each step: detach what it logs, or call .item() on it"
+        others = tuple(warning for warning in fit.warnings if warning.code != "growth")
+        return Fit(False, None, verdict, others, host=host, problem=problem, subject="memory")
+    if fit.fits and has_idle_optimizer(reports):
+        verdict = f"NOT KNOWN whether it fits: it trained no step, and took {fit.need} without one"
+        return Fit(None, None, verdict, host=host)
+    return fit
+
+
+def _judge_gpus(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
     if failed and (error := mock_error(reports)):
         return Fit(
             None, None, f"NOT KNOWN whether it fits: not tested, because of fthsdp's mock GPU: {error}"
@@ -103,11 +183,13 @@ def judge(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained
     if failed:
         return Fit(None, None, f"NOT KNOWN whether it fits: the program failed, and took {taken} until then")
     if not trained:
-        caveats.append("no optimizer has stepped twice, and training may need more")
+        caveats.append(Caveat("coverage", "no optimizer has stepped twice, and training may need more"))
     if errors := max(usage.memory_errors for usage in usages):
-        caveats.append(f"the program caught {errors} out-of-memory error{'s' * (errors > 1)}, and trained on")
+        caught = f"the program caught {errors} out-of-memory error{'s' * (errors > 1)}, and trained on"
+        caveats.append(Caveat("caught_oom", caught))
     elif any(usage.retries for usage in usages):
-        caveats.append("the allocator has had to empty its cache, so fragmentation may take what is to spare")
+        emptied = "the allocator has had to empty its cache, so fragmentation may take what is to spare"
+        caveats.append(Caveat("fragmentation", emptied))
     verdict = f"FITS: it needs {taken}, with {format_bytes(spare_bytes)} to spare"
     return Fit(True, spare_bytes, verdict, tuple(caveats), taken)
 
@@ -134,11 +216,20 @@ def _larger_gpus(usage: Usage) -> str:
     return f"GPUs with that much memory: {', and '.join(filter(None, [', '.join(surely), *doubtful]))}"
 
 
-def _caveats(usages: Sequence[Usage], most: Usage, spare_bytes: int) -> Iterator[str]:
-    yield most.covered or WHOLE_PROGRAM
+def _caveats(usages: Sequence[Usage], most: Usage, spare_bytes: int) -> Iterator[Caveat]:
+    late = min((usage for usage in usages if usage.late_error), key=_follows_another, default=None)
+    if late is None:
+        yield Caveat("coverage", most.covered or WHOLE_PROGRAM)
+    else:
+        why = f"at rank {late.rank}, perhaps only because the loop was cut short"
+        yield Caveat("coverage", f"{late.covered}, which ended {why}, with {late.late_error}")
     growth = max(usage.growth_bytes for usage in usages)
     if growth * LONGEST_RUN_STEPS > (spare_bytes if spare_bytes > 0 else most.capacity_bytes):
         full = f", and fills the GPU at about step {most.steps + spare_bytes // growth + 1:,}"
-        yield f"memory grows by {format_bytes(growth)} a step{full if spare_bytes > 0 else ''}"
+        yield Caveat("growth", f"memory grows by {format_bytes(growth)} a step{full * (spare_bytes > 0)}")
     if any(usage.shapes_differ for usage in usages):
-        yield "shapes differ between steps, so a longer batch may need more"
+        yield Caveat("shapes", "shapes differ between steps, so a longer batch may need more")
+
+
+def _follows_another(usage: Usage) -> bool:
+    return usage.blame is Blame.OTHER_RANK

@@ -39,13 +39,17 @@ PACED: Final = Substitute("the pace of steps", "survivors waited while a replica
 
 
 class Pacing:
-    """Decides when the leader ``driver`` votes. ``until`` is the last step that the script has asked for."""
+    """Decides when the leader ``driver`` votes. ``until`` is the last step that the script has asked for,
+    or that of ``--steps``, in which case the script ``has_room`` for more."""
 
-    def __init__(self, rehearsal: Rehearsal, driver: StrikingDriver, session: Session, until: int) -> None:
+    def __init__(
+        self, rehearsal: Rehearsal, driver: StrikingDriver, session: Session, until: int, has_room: bool
+    ) -> None:
         self._rehearsal = rehearsal
         self._driver = driver
         self._session = session
         self._until = until
+        self._has_room = has_room
         self.is_over = False  # set at a SIGTERM, after which no replica returns
         self._targets = rehearsal.targets
         start_s = time.time() - psutil.Process().create_time()
@@ -152,10 +156,11 @@ class Pacing:
         )
 
     def _lacks_usual_steps(self, head: Head) -> bool:
-        """Return whether the prediction needs more steps with all replicas. It gets them only if the job is
-        beyond the script's end already, since a script may fail there."""
+        """Return whether the prediction needs more steps with all replicas. A script may fail beyond its
+        end, so it gets them only if it has room, or is there already."""
         is_whole = len(head.plan.contributors) == self._driver.config.replicas
-        return is_whole and head.until > self._until and self._whole_steps + 1 < MIN_STEPS_IF_DROPPED
+        may_go_on = self._has_room or head.until > self._until
+        return is_whole and may_go_on and self._whole_steps + 1 < MIN_STEPS_IF_DROPPED
 
     def _vote(self, head: Head, vote: Callable[[], object]) -> None:
         """Call ``vote``, but first add a step to the job if this round would end it too early."""

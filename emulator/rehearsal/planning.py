@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -10,11 +9,6 @@ import msgspec
 
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
-
-from ..gpu.models import parse_gpus
-from ..timing.prediction import Prediction
-from .report import Report, Sizes, Usage
-from .settings import Rehearsal
 
 FILE = "planning.json"
 FORMAT = 2  # 1 ends with ``step_high_seconds``
@@ -38,10 +32,12 @@ class Seeking(msgspec.Struct, frozen=True):
 
     seconds_per_step:  for a rank to read past its data of one step, on the dry run's machine
     epoch_steps:       the length of an epoch, if one has ended
+    sharded:           whether it is ``Sharded`` data, in which the survivors of a failure must seek too
     """
 
     seconds_per_step: float
     epoch_steps: int | None = None
+    sharded: bool = False
 
 
 class Pause(msgspec.Struct, frozen=True):
@@ -67,6 +63,8 @@ class Planning(msgspec.Struct, frozen=True, kw_only=True):
     needed_bytes:    ``peak_bytes`` with the CUDA context and NCCL; ``growth_bytes`` is what each step adds
     host_needed_bytes:  what all ranks of the fullest host need, of its ``host_memory_bytes``
     steps:           the script's last step
+    buckets:         of its gradients
+    commit_seconds:  the part of the predicted step that is the commit
     stream:          None if the data can seek
     """
 
@@ -88,32 +86,11 @@ class Planning(msgspec.Struct, frozen=True, kw_only=True):
     host_memory_bytes: int | None = None
     host_memory_is_given: bool = False
     steps: int | None = None
+    buckets: int | None = None
+    commit_seconds: float | None = None
     stream: Seeking | None = None
     pauses: list[Pause] = []
     warnings: list[Caveat] = []
-
-
-def write_planning(
-    rehearsal: Rehearsal, reports: Sequence[Report], passed: bool, step: Prediction | None = None
-) -> None:
-    """Write the measured sizes and the step time to ``planning.json``. It is written even after a failure,
-    because it also marks the folder as that of a run on mock GPUs."""
-    model, gpus_per_host = parse_gpus(rehearsal.gpus)
-    sizes = [report for report in reports if isinstance(report, Sizes)]
-    peaks = [report.peak_bytes for report in reports if isinstance(report, Usage)]
-    planning = Planning(
-        problem="" if passed and sizes and peaks else "did not pass",
-        gpus_per_host=gpus_per_host,
-        memory_bytes=rehearsal.memory_bytes or model.memory_bytes,
-        peak_bytes=max(peaks, default=0),
-        state_bytes=max((each.state_bytes for each in sizes), default=0),
-        gradient_bytes=max((each.gradient_bytes for each in sizes), default=1),
-        timeout_factor=rehearsal.timeout_factor,
-        step_seconds=step.seconds if step else None,
-        step_low_seconds=step.low_seconds if step else None,
-        step_high_seconds=step.high_seconds if step else None,
-    )
-    (rehearsal.folder / FILE).write_bytes(msgspec.json.format(msgspec.json.encode(planning)) + b"\n")
 
 
 def read_planning(folder: Path) -> Planning | None:

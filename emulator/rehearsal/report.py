@@ -3,11 +3,15 @@ command deletes at the end."""
 
 from __future__ import annotations
 
+import enum
 import os
+from functools import cache
 from pathlib import Path
 from typing import TypeAlias
 
 import msgspec
+
+from .planning import Caveat, ModelSize, Pause, Seeking
 
 FILE = "reports"
 SURVEY_S = 10.0  # for each process, to open other ranks' data shards before its first step
@@ -58,10 +62,29 @@ class GpuUse(msgspec.Struct):
     ended_s: float
 
 
-class Neighbours(msgspec.Struct, tag=True):
-    """Has the GPUs of folded ranks that have run one step afterwards, to show which they use."""
+class HostUse(msgspec.Struct):
+    """Says how much host memory one process needs.
 
-    gpus: list[GpuUse]
+    peak_bytes:      at its fullest
+    training_bytes:  at the end of a step
+    growth_bytes:    what each step adds to its tensors
+    """
+
+    host: str
+    local_rank: int
+    peak_bytes: int
+    training_bytes: int
+    growth_bytes: int
+    began_s: float
+    ended_s: float
+
+
+class Blame(enum.Enum):
+    """Why a process has ended with an error. Under ``--steps`` it may be the ``SHORT_RUN``."""
+
+    PROGRAM = "program"
+    SHORT_RUN = "short run"
+    OTHER_RANK = "other rank"
 
 
 class Usage(msgspec.Struct, tag=True):
@@ -82,14 +105,43 @@ class Usage(msgspec.Struct, tag=True):
     unlimited: bool = False  # whether this run was to measure the need beyond the GPU's memory
     steps: int = 0
     covered: str = ""  # what has run, if ``--steps`` has ended the program
+    last_step: int | None = None  # of the real job, if ``--steps`` has ended a Trainer that knows it
     growth_bytes: int = 0  # with each step
     shapes_differ: bool = False
     crashed: bool = False
+    blame: Blame | None = None
+    late_error: str = ""  # with which the code after the loop has ended, if ``--steps`` has cut that loop
     mock_error: str = ""  # the exception that ended the process, if the mock is to blame
     gpus: list[GpuUse] = []
+    host: HostUse | None = None
     sharing: str = ""  # if this is the sum of the ranks that share a GPU: who they are, and the cause
     disturbed_steps: int = 0  # left out of the predicted step
     usual_bytes: int = 0  # the peak outside the steps that a fault has changed
+
+
+class Optimizing(msgspec.Struct, tag=True):
+    """Says that a process has made its first optimizer, or that it ``has_stepped`` one."""
+
+    has_stepped: bool
+
+
+class Job(msgspec.Struct, tag=True):
+    """What a Trainer's job is like, as in ``Planning``. It comes once, and a ``Seen`` adds to it."""
+
+    model: ModelSize
+    steps: int | None
+    buckets: int
+    commit_seconds: float
+
+
+class Seen(msgspec.Struct, tag=True):
+    """Has one thing that a rank has seen of the job, and that a forecast must know."""
+
+    stream: Seeking | None = None
+    pause: Pause | None = None
+    warning: Caveat | None = None
+    asked_every: int = 0  # the script has called ``step.due`` with this period
+    due_every: int = 0  # and that was true
 
 
 class RealPart(msgspec.Struct, tag=True):
@@ -142,13 +194,17 @@ class OpenedShards(msgspec.Struct, tag=True):
 
 Report: TypeAlias = (
     Finding | RankFailure | Stall | Stopped | Usage | Sizes | RealPart | Substitute | Unfold | Unexamined
-    | OpenedShards | Neighbours
+    | OpenedShards | Optimizing | Job | Seen
 )  # fmt: skip
 
 
 def own_rank() -> str:
     rank = os.environ.get("RANK") or os.environ.get("LOCAL_RANK", "0")  # Lightning sets only the latter
     return "/".join(filter(None, (os.environ.get("FTHSDP_REPLICA"), rank)))
+
+
+def own_host() -> str:
+    return "/".join(filter(None, (os.environ.get("FTHSDP_REPLICA"), os.environ.get("GROUP_RANK", "0"))))
 
 
 def append_line(file: Path, content: object) -> None:
@@ -160,6 +216,11 @@ def append_line(file: Path, content: object) -> None:
 
 def report(folder: Path, content: Report) -> None:
     append_line(folder / FILE, content)
+
+
+@cache
+def note_optimizer(folder: Path, *, has_stepped: bool) -> None:
+    report(folder, Optimizing(has_stepped))
 
 
 def read_reports(folder: Path) -> list[Report]:

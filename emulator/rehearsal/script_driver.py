@@ -27,6 +27,8 @@ class RehearsedDriver(StrikingDriver):
     _meter: LoadMeter | None = None
     _pacing: Pacing | None = None
     _until = 0
+    asked_until = 0  # by the script; 0 if its data ends the job
+    is_cut = False  # whether ``--steps`` ends it sooner
     _has_room = False  # for a long recovery from the random faults
 
     def join(self, injector: RehearsalInjector) -> None:
@@ -39,11 +41,15 @@ class RehearsedDriver(StrikingDriver):
 
     def start(self, until: int = 0) -> None:
         own_phase.enter(Phase.JOINING)
+        self.asked_until = until
+        if steps := self.rehearsal.steps:
+            until = min(until or steps, steps)
+        self.is_cut = until != self.asked_until
         self._until, self._has_room = until, bool(self.rehearsal.spread_faults(until))
         if positions := self.rehearsal.light_ranks(self.address[1], self.config.fan_out):
             self._light = LightProcesses(self.rehearsal, self.settings, positions, self.injector.parent)
         if self.rehearsal.replicas and self.rank.leader is not None:
-            self._pacing = Pacing(self.rehearsal, self, self.rank.leader.session, until)
+            self._pacing = Pacing(self.rehearsal, self, self.rank.leader.session, until, self.is_cut)
         if self.rehearsal.runs_all_drivers:
             self._meter = LoadMeter(self.rehearsal, self.settings, [self.address[1]])
             self._meter.follow(self)

@@ -13,7 +13,7 @@ from faultinject import AnyFault, JobShape, kind_of
 from faultinject.run_faults import DRAWN_KINDS
 from ftruntime.protocol.errors import ConfigError
 
-from ..gpu.models import EXPERT_SKEW
+from ..gpu.models import EXPERT_SKEW, parse_gpus
 from ..shortcuts.position_classes import Seating, classes, combined
 from .faults import GPU_KINDS, check_faults, draw_faults, is_shared, read_faults, spread_out, victims
 
@@ -37,6 +37,8 @@ class Rehearsal:
     on_cpu:        whether the program gets no GPUs, because the mock cannot be compiled
     unfold:        the ranks that the user or the program has asked to run the program
     drawn:         so many of the last ``faults`` are random, and these are of the ``drawn_kinds``
+    host_bytes:    the memory of a host, if the user has given it
+    times_steps:   whether this run only adds healthy steps, so that ``step.due`` is never true
     """
 
     command: tuple[str, ...]
@@ -64,6 +66,12 @@ class Rehearsal:
     unfold: tuple[int, ...] = ()
     drawn: int = 0
     drawn_kinds: Sequence[str] = DRAWN_KINDS
+    host_bytes: int | None = None
+    times_steps: bool = False
+
+    @property
+    def ranks_on_host(self) -> int:
+        return min(parse_gpus(self.gpus)[1], self.ranks)
 
     @property
     def shape(self) -> JobShape:
@@ -126,9 +134,19 @@ class Rehearsal:
         return self.slowdown or max(1.0, load / len(os.sched_getaffinity(0)))
 
 
-def script_ranks(shape: JobShape, nodes: int, seed: int, needed: Iterable[int] = ()) -> tuple[int, ...]:
+def folded_ranks(shape: JobShape, on_host: int, needed: Iterable[int]) -> tuple[int, ...]:
+    """Return the positions that run the program with ``--fold``. Rank 0 has GPU 0 of host 0, which hides a
+    wrong device. So the second rank and the second host join the ``needed`` ones, if the machine has room."""
+    chosen = {*needed, *(rank for rank in (1, on_host) if rank < shape.ranks_per_replica)}
+    return tuple(sorted(chosen if shape.replicas * len(chosen) <= MAX_PROCESSES else needed))
+
+
+def script_ranks(
+    shape: JobShape, nodes: int, seed: int, needed: Iterable[int] = (), on_host: int = 1
+) -> tuple[int, ...]:
     """Return the positions that run the program in a job on ``nodes``: the leader, the ``needed`` ones, and
-    others that ``seed`` chooses. Each node gets the same number, and a replica at least two."""
+    others that ``seed`` chooses. Each node gets the same number, and a replica at least two. The first
+    ranks of hosts come last, because they would hide a wrong device as the leader does."""
     size = shape.ranks // nodes
     chosen = {0, *needed}
     by_node = [
@@ -136,7 +154,7 @@ def script_ranks(shape: JobShape, nodes: int, seed: int, needed: Iterable[int] =
     ]
     count = max(2 // len(by_node), *map(len, by_node))
     # All nodes draw alike, since the stages of a pipeline need each other's ranks at the same place.
-    offsets = random.Random(seed).sample(range(size), size)
+    offsets = sorted(random.Random(seed).sample(range(size), size), key=lambda offset: not offset % on_host)
     for node, own in enumerate(by_node):
         others = [node * size + offset for offset in offsets if node * size + offset not in own]
         chosen.update(others[: count - len(own)])
@@ -152,6 +170,7 @@ def faults_and_ranks(
     unfold: Iterable[int],
     has_nodes: bool,
     kinds: Sequence[str] = DRAWN_KINDS,
+    on_host: int = 1,
 ) -> tuple[tuple[AnyFault, ...], tuple[int, ...]]:
     """Return the faults of ``file`` with ``drawn`` random ones, and the fewest positions that must run the
     program. ``nodes`` is as in ``Rehearsal``. Raises ConfigError and ScheduleError."""
@@ -163,7 +182,7 @@ def faults_and_ranks(
     real = tuple(sorted(_needed(shape, faults, unfold)))
     if not nodes:
         return faults, real
-    real = script_ranks(shape, nodes, seed, real)
+    real = script_ranks(shape, nodes, seed, real, on_host)
     return faults + draw_faults(drawn, seed, shape, real, kinds), real
 
 
@@ -179,16 +198,28 @@ def unfolded(old: Rehearsal, groups: Iterable[Sequence[int]]) -> Rehearsal:
     rank 0's pipeline is tried in its place, and the drawn faults of GPUs move there.
     """
     if not old.nodes:
-        return replace(old, real_ranks=tuple(sorted(set(old.real_ranks).union(*groups))))
+        return _unfolded_alone(old, list(groups))
     given = old.faults[: len(old.faults) - old.drawn]
     needed = _needed(old.shape, given, old.unfold)
     asked = set(needed)
     for group in groups:
         of_leader = {rank - min(group) for rank in group}
         asked.update(of_leader if needed.isdisjoint(group) and not of_leader <= needed else group)
-    real = script_ranks(old.shape, old.nodes, old.seed, asked)
+    real = script_ranks(old.shape, old.nodes, old.seed, asked, old.ranks_on_host)
     faults = given + draw_faults(old.drawn, old.seed, old.shape, real, old.drawn_kinds)
     return replace(old, real_ranks=real, unfold=tuple(sorted(asked)), faults=faults)
+
+
+def _unfolded_alone(old: Rehearsal, groups: list[Sequence[int]]) -> Rehearsal:
+    """Unfold a job without nodes. Each of its ranks will ask for a pipeline, so all get theirs at once. If
+    those are too many, the ranks that only ``folded_ranks`` has added go."""
+    strides = {old.ranks // len(g) for g in groups if [*g] == [*range(g[0], old.ranks, old.ranks // len(g))]}
+    groups += [range(rank % n, old.ranks, n) for n in strides - {old.ranks} for rank in old.real_ranks]
+    needed = _needed(old.shape, old.faults, old.unfold)
+    needed.update(*(group for group in groups if len(group) == 1 or not needed.isdisjoint(group)))
+    every = set(old.real_ranks).union(*groups)
+    real = every if old.shape.replicas * len(every) <= MAX_PROCESSES else needed
+    return replace(old, real_ranks=tuple(sorted(real)), unfold=tuple(sorted(needed)))
 
 
 @lru_cache(1)

@@ -35,8 +35,9 @@ class Timing(NamedTuple):
     trace_file: Path | None
 
 
-def save_recording(folder: Path, recording: Recording) -> None:
-    write_recordings(folder / f"{_PART}{socket.gethostname()}-{os.getpid()}", [recording])
+def save_recordings(folder: Path, recordings: list[Recording]) -> None:
+    if recordings:
+        write_recordings(folder / f"{_PART}{socket.gethostname()}-{os.getpid()}", recordings)
 
 
 def take_recordings(folder: Path) -> list[Recording]:

@@ -17,9 +17,9 @@ from ftruntime.stores import at_rest
 from ..gpu.models import allowance_bytes, format_bytes, model_name
 from ..timing.costs import costs_of
 from ..timing.prediction import Prediction
-from ._shared_gpus import unexamined_use
 from .faults import has_struck, missed_occasions
 from .memory_fit import Fit, judge, mock_error, needed_bytes, usages_in
+from .planning import Caveat
 from .progress import OUTPUT
 from .report import (
     EXTENDED,
@@ -56,6 +56,7 @@ MAIN_SUBSTITUTES = {
     "gradients": "the values of large gradients",
     "dcp.save": "dcp.save",
     "folded ranks": "the ranks that --fold left out",
+    "other GPUs of a host": "any GPU but a host's first",
     "sampler shares": "the other ranks' shares of the sampler",
     "batches of further shards": "the content of some batches (the loader is slow to build)",
 }
@@ -67,10 +68,7 @@ def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: 
     found = judge(rehearsal, reports, failed, trained)
     shared = _fullest_shared(rehearsal, reports)
     if shared is not None and needed_bytes(rehearsal, shared) <= shared.capacity_bytes:  # else a problem
-        found = found._replace(caveats=(shared.sharing, *found.caveats))
-    elif found.fits and (use := unexamined_use(rehearsal, reports)):
-        doubt = f"{use.place} may put all ranks of a host on GPU 0: give --unfold 1 to find out"
-        found = found._replace(caveats=(*found.caveats, doubt))
+        found = found._replace(warnings=(Caveat("shared_gpu", shared.sharing), *found.warnings))
     if found.fits is None and failed and Stopped() in reports and not mock_error(reports):
         why = "a signal such as SIGTERM stopped the dry run before its end"
         remedy = "run it again, with more time or fewer steps"
@@ -109,12 +107,19 @@ def shard_lines(reports: Sequence[Report]) -> Iterator[str]:
     line = f"data: the first batch of {len(firsts):,} of {surveys[0].shards:,} shards was read"
     if len(firsts) < surveys[0].shards:
         line += f", since each process stops at an error or after {SURVEY_S:g} s"
+    yield f"{line}; WARNING: {alike}" if (alike := shards_alike(reports)) else line
+
+
+def shards_alike(reports: Sequence[Report]) -> str:
+    """Return the words for two data shards that have the same first batch, or ""."""
+    firsts = {
+        n: first for each in reports if isinstance(each, OpenedShards) for n, first in each.firsts.items()
+    }
     lowest: dict[str, int] = {}
     for shard, first in sorted(firsts.items()):
         if first and lowest.setdefault(first, shard) != shard:
-            line += f"; WARNING: shards {lowest[first]} and {shard} begin alike, so they may share their rows"
-            break
-    yield line
+            return f"shards {lowest[first]} and {shard} begin alike, so they may share their rows"
+    return ""
 
 
 def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
@@ -189,6 +194,8 @@ def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substit
         found.append(Substitute(LIGHT_MODEL, instead))
     if rehearsal.folded and not rehearsal.nodes:
         found.append(Substitute("folded ranks", "taken to need the memory and time of those that ran"))
+    if (on_host := rehearsal.ranks_on_host) > 1 and not any(rank % on_host for rank in rehearsal.real_ranks):
+        found.append(Substitute("other GPUs of a host", "not run, so cuda:0 passed; give --unfold 1"))
     if rehearsal.nodes:
         found.append(Substitute("the rush to the store at a start", "placeholder ranks connected in batches"))
     if rehearsal.replicas and rehearsal.timeout_factor != 1:
@@ -262,6 +269,7 @@ def as_json(
         "check": check,
         "load": load,
         "memory": memory,
+        "host_memory": memory_fit.host and memory_fit.host._asdict(),
         "step": step,
         "operations": {
             "computed": sum(usage.computed for usage in usages),

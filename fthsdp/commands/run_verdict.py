@@ -24,9 +24,9 @@ from emulator.rehearsal._load_bounds import measured_load
 from emulator.rehearsal._shared_gpus import shared_usages
 from emulator.rehearsal._situations import reach_of
 from emulator.rehearsal.faults import has_struck, missed_occasions, victims
+from emulator.rehearsal.for_forecast import write_planning
 from emulator.rehearsal.full_scale import write_emulation
-from emulator.rehearsal.memory_fit import Fit, mock_error, usages_in
-from emulator.rehearsal.planning import write_planning
+from emulator.rehearsal.memory_fit import Fit, has_idle_optimizer, mock_error, usages_in
 from emulator.rehearsal.progress import OUTPUT, PROGRESS
 from emulator.rehearsal.report import (
     Report,
@@ -54,6 +54,10 @@ NOT_TESTED: Final = 3  # an exit status
 REPORT: Final = "report.txt"  # in the job's folder
 PREFIX: Final = "dry run: "  # of our lines, where the program prints its own too
 SHOWN_LINES: Final = 20  # of the output of a job that has failed
+IDLE: Final = (
+    "it made an optimizer and never stepped it; if it found the checkpoint of a finished run, "
+    "give it another output folder"
+)
 NOISE: Final = re.compile(
     r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[[WI]\d+ |\s*$"
     r"|.* replica \d+ waits for nodes: 0 of \d+ are free$"  # the launcher starts before its nodes
@@ -119,17 +123,26 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         reports += list(shared_usages(rehearsal, reports))
         reports += [Substitute("uploads", f"dropped: {some([*notes.dropped])}")] if notes.dropped else []
         refusal = notes.refusal(has_failed=status != OK)
-        problems = [f"the script was not tested: {refusal}"] if refusal else []
-        problems += summary.problems(rehearsal, reports, failed=status != OK)
+        problems = list(summary.problems(rehearsal, reports, failed=status != OK))
         step = step_time.predict_step(rehearsal.folder, timing, keep)
         is_disturbed = step is None and any(usage.disturbed_steps for usage in usages_in(reports))
         trained = step is not None or (is_disturbed and any(usage.steps > 1 for usage in usages_in(reports)))
         fit = summary.fit(rehearsal, reports, failed=status != OK, trained=trained)
+        problems += [fit.problem] if fit.problem else []
+        if has_idle_optimizer(reports) and not (status or refusal or problems or checked.problems):
+            refusal = IDLE
+        problems[:0] = [f"the script was not tested: {refusal}"] if refusal else []
         is_cut_short = step is None and status != OK and (rehearsal.replicas or Stopped() in reports)
         answer = [] if is_cut_short else [step_time.headline(step, is_disturbed)]
         details = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
         if rehearsal.replicas and (step is None or step.mostly_guessed):
             answer, details = [], [*answer, *details]
+        if (
+            fit.host is not None
+            and fit.subject != "host memory"
+            and not (rehearsal.replicas and fit.host.fits)
+        ):
+            answer.append(f"host memory: {fit.host.verdict}")
         answer += [*summary.shard_lines(reports), *notes.lines]
         answer += [f"The script's files are in {_short(written)}"] if written else []
         if load := measured_load(rehearsal):
@@ -139,8 +152,8 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
             _outcome(status, reports, refusal, [*problems, *checked.problems]), time.monotonic() - began_s
         )
         if rehearsal.replicas and any(rehearsal.folder.iterdir()):
-            passed = status == OK and not (problems or checked.problems) and checked.result is not None
-            write_planning(rehearsal, reports, passed=passed, step=step)
+            passed = status == OK and not (problems or checked.problems)
+            write_planning(rehearsal, reports, fit, step, checked.result if passed else None)
             if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
                 settings = write_emulation(rehearsal, sizes)
                 details.append(f"to see what these faults cost in time: fthsdp emulate --config {settings}")
@@ -159,7 +172,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
                     details=details,
                 )
         elif reports or refusal:
-            lines = [*problems, "; ".join([f"GPU memory: {fit.verdict}", *fit.doubts]), *answer, *details]
+            lines = [*problems, "; ".join([f"{fit.subject}: {fit.verdict}", *fit.doubts]), *answer, *details]
             _conclude_program(rehearsal, reports, result, lines, keep)
         else:
             for line in problems:
@@ -277,7 +290,9 @@ def conclude(
     if fit.fits:
         rows.append(("GPU memory", "fits", "; ".join([f"needs {fit.need} per GPU", *fit.doubts])))
     elif reports:
-        notes.append(f"GPU memory: {fit.line}")
+        notes.append(f"{fit.subject}: {fit.line}")
+    if fit.host is not None and fit.host.fits:
+        rows.append(("host memory", "fits", fit.host.need))
     notes += [*(_missed(rehearsal) if checked.result else ()), *answer]
     if reports:
         notes += [summary.ranks_line(rehearsal), *checked.gradients]

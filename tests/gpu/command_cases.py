@@ -18,6 +18,7 @@ from conformance.checker import check
 from conformance.journals.run_log import whole_log
 from emulator.config.settings import RunSettings
 from emulator.gpu.models import CONTEXT_BYTES, GIB, format_bytes
+from emulator.rehearsal.planning import read_planning
 from emulator.timing._commit import commit_seconds
 from emulator.timing.recording import STEP, SYNC_STREAM, read_recordings
 from faultinject import load
@@ -72,7 +73,7 @@ def case_a_small_job_runs_the_runtimes_device_code_through_a_kill_without_a_race
 def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
     rehearse(
         f"--replicas 2 --ranks 256 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 5",
-        0, r"4 of 512 ran your script \(rank 0, 200 ", "one element stood", "replica 1, restart 1: done",
+        0, r"8 of 512 ran .*\(rank 0, 1, 2, 200 ", "one element stood", "replica 1, restart 1: done",
         r"\d\d ran the real protocol .*; 4\d\d were not started", r"convergence +1 +0 +held",
         r"exactly_once +[1-9]\d* +0 +held", r"gradient +[1-9]\d* +0 +held",
         faults=[
@@ -100,7 +101,7 @@ def case_the_predicted_step_leaves_out_the_audit_of_each_tensor():
 def case_folded_ranks_vote_and_meet_faults_of_processes_network_and_store():
     rehearse(
         f"--replicas 2 --ranks 64 --fold --faults faults.json --folder job -- {EXAMPLE} --steps 8",
-        0, "2 of 128 ran your script", "the store ended", "rank 50 of replica 1 crashes",
+        0, "6 of 128 ran your script", "the store ended", "rank 50 of replica 1 crashes",
         "replica 1, restart 1: done",
         faults=[
             {"kind": "partition", "link": [[0, 40], [1, 40]], "step": 1, "phase": "plan", "duration": 1},
@@ -223,23 +224,54 @@ def case_the_figures_agree_with_and_without_faults_across_seeds_and_with_fold():
         for key in ("seconds", "high_seconds", "mfu", "tokens_per_second_per_gpu", "forward_flops"):
             assert summary["step"][key] == pytest.approx(healthy["step"][key], rel=0.01), (options, key)
         assert outside_faults == usual and summary["caveats"] == healthy["caveats"]
-        for key in planned.keys() - {"timeout_factor", "problem"}:
-            assert planning[key] == pytest.approx(planned[key], rel=0.01), (options, key)
+        for key in planned.keys() - {"timeout_factor", "problem", "model", "steps", "warnings"}:
+            tolerance = 0.1 if key == "host_needed_bytes" else 0.01  # it has the process's own memory
+            assert planning[key] == pytest.approx(planned[key], rel=tolerance), (options, key)
+        assert planning["model"] == planned["model"]
         # A survivor holds gradients during its second microbatch, and that must fit too.
         taken = healthy["memory"]["spare_bytes"] - summary["memory"]["spare_bytes"]
         assert taken == pytest.approx(planned["gradient_bytes"], rel=0.1), options
 
 
-def case_no_step_is_predicted_if_too_few_had_all_replicas():
-    # The replica is back for the last step, so the run adds none.
-    fault = {"kind": "crash", "rank": [1, 0], "step": 1, "point": "compute.launch"}
-    forecast("--fold", 8, fault)
-    steps = 1 + int(re.search(r"step (\d+)  recovery", Path("output").read_text())[1])
-    summary, planning, _ = forecast("--fold", steps, fault)
-    if "the last step" not in [each["part"] for each in summary["substituted"]]:  # a slow recovery adds steps
-        assert summary["step"] is None and planning["step_seconds"] is None
-        assert "too few steps had all replicas" in Path("job/report.txt").read_text()
-    assert summary["caveats"] == ["this covers the program to its end"]
+def planning_of(options, program, *faults):
+    options = f"--mock-gpu h100:8 {options} --fold --folder job -- {HERE / 'facts_program.py'} {program}"
+    rehearse(options, 0, faults=faults)
+    return read_planning(Path("job"))
+
+
+def case_a_dry_run_whose_faults_leave_no_healthy_step_gives_all_that_a_forecast_needs():
+    retries = ({"kind": "nan_gradient", "rank": [0, 0], "step": n, "phase": "forward"} for n in (1, 2))
+    planning = planning_of("--replicas 2 --ranks 2 --faults faults.json", "ddp 4", *retries)
+    assert "running again without faults" in Path("output").read_text() and planning.step_seconds
+    assert (planning.model.parameters, planning.model.trained_parameters) == (3_000_000, 2_000_000)
+    assert planning.model.state_bytes == planning.state_bytes and planning.steps == 4
+    assert planning.needed_bytes > planning.peak_bytes and planning.host_needed_bytes > 4 * GIB
+    (pause,) = planning.pauses
+    assert pause.every_steps == 500 and 0.5 < 100 * 2 * 16384**3 / 989e12 / pause.seconds < 1
+    assert planning.stream.seconds_per_step > 2 * 2 * 0.002, "two replicas take turns in each share"
+    said = {warning.code: warning.text for warning in planning.warnings}
+    assert "every=700" in said["coverage"] and "no_seek" in said
+
+
+def case_the_models_size_is_true_in_sharded_layouts():
+    for layout, ranks, rank_bytes in (("hsdp", 32, 28e6 / 8), ("tp", 20, 24e6 / 10 + 4e6)):
+        planning = planning_of(f"--replicas 1 --ranks {ranks}", f"{layout} 2")
+        assert (planning.model.parameters, planning.model.trained_parameters) == (3_000_000, 2_000_000)
+        assert (planning.model.state_bytes, planning.state_bytes) == pytest.approx((28e6, rank_bytes), 1e-3)
+        assert "begins with other rows at each of" in Path("job/output.log").read_text()
+    assert planning.model.mesh == {"dp": 2, "tp": 10} and "--unfold 10" in Path("output").read_text()
+
+
+def case_steps_end_a_job_with_replicas_whose_own_end_is_kept():
+    planning = planning_of("--replicas 2 --ranks 1 --steps 4 --random-faults 1", "ddp 40000")
+    assert planning.steps == 40000 and planning.step_seconds and not planning.growth_bytes
+    assert "again" not in Path("output").read_text().replace("trains again", "")
+    assert "the loop has ended" in Path("job/output.log").read_text()
+
+
+def case_steps_end_a_trainers_loop_and_the_script_goes_on():
+    said = "the loop has ended", "the first 3 steps, the code after the loop", "predicted step time"
+    rehearse(f"--ranks 1 --steps 3 -- {HERE / 'facts_program.py'} ddp 100000", 0, *said)
 
 
 def case_a_start_names_its_phases_and_a_restart_builds_one_extra_loader():
@@ -310,7 +342,7 @@ def case_a_load_without_map_location_is_named():
             "GPU 0 .*sharing.py:6 .*map_location", sharing(options, after=load.format(""))["answer"]
         )
     honest = sharing("--fold", after=load.format(", map_location=f'cuda:{local}'"))
-    assert "share" not in honest["answer"] and "rank 1" not in Path("output").read_text()
+    assert "share" not in honest["answer"]
 
 
 def case_a_load_into_cached_memory_is_named():
@@ -323,12 +355,12 @@ def case_ranks_that_keep_to_their_own_gpus_share_none():
         summary = sharing(options, before="kept = gib(15, device=local)")
         assert summary["memory"]["allocated_bytes"] >> 30 == 15 and len(summary["caveats"]) == 1
         assert "no mistake" in Path("output").read_text()
-    assert "share" not in sharing("--fold --ranks 2", after="gib(15, device=2 * local + 1)")["answer"]
+    assert "share" not in sharing("--fold --ranks 2", after="gib(15, device=local + 2)")["answer"]
 
 
 def case_a_folded_ranks_gpu_counts_what_another_rank_puts_there():
-    summary = sharing("--fold", after="kept = gib(12), local or gib(12, device=1)", status=1)
-    assert re.search(r"2 ranks \(0, 1\) share GPU 1 .*sharing.py:6", summary["problems"][0])
+    summary = sharing("--fold", after="kept = gib(12), local or gib(12, device=2)", status=1)
+    assert re.search(r"2 ranks \(0, 2\) share GPU 2 .*sharing.py:6", summary["problems"][0])
 
 
 def case_memory_that_guests_release_before_the_training_is_not_added_to_its_peak():
@@ -401,7 +433,7 @@ def case_a_program_that_catches_out_of_memory_errors_gets_them_in_both_runs():
     summary = answer_for(search + "step(); step()")
     assert summary["fits"] and "caught 1 out-of-memory error," in summary["answer"]
     assert answer_for(search + "step(); gib(10); step()", status=1)["memory"]["allocated_bytes"] >> 30 == 26
-    assert answer_for(search)["fits"] is None
+    assert answer_for(search, status=3)["fits"] is None
     assert answer_for(search + "1 / 0", status=1)["fits"] is None
     exits = "try: gib(30); 1 / 0\nexcept Exception: raise SystemExit(1)"
     assert "needs at least 30." in answer_for(exits, status=1)["answer"]
@@ -412,17 +444,60 @@ def case_the_allocator_cannot_reserve_the_memory_of_the_context():
     assert summary["fits"] is False and "fragmentation" in summary["answer"]
 
 
-def case_the_answer_names_growing_memory_and_differing_shapes():
+def case_a_leak_does_not_fit_and_growth_that_stops_does():
+    loop = "from collections import deque\nq = deque([], {})\nfor _ in range({}):\n q.append({}); step()"
+    leak = answer_for(loop.format(None, 10**6, "gib(1)"), "--steps 3", status=1)
+    assert leak["fits"] is False and "1.00 GiB a step, and fills a GPU at about step 22" in leak["answer"]
+    leak = answer_for(loop.format(None, 10**6, "gib(0.1).cpu()"), "--steps 3", status=1)
+    assert "fills a host at about step 9" in leak["answer"]
+    bounded = answer_for(loop.format(10, 10**6, "gib(1)"), "--steps 3")
+    assert bounded["memory"]["allocated_bytes"] >> 30 == 11, "the longer run's peak counts"
+    assert answer_for(loop.format(None, 12, "gib(1)"), "--steps 3")["fits"]
+
+
+def case_the_code_after_a_shortened_loop_runs():
+    ranged = "def train():\n for epoch in range(99):\n  for _ in range(10**6):\n   step()\ntrain()\n"
+    loaded = "def train():\n for _ in torch.utils.data.DataLoader(range(10**6)):\n  step()\ntrain()\n"
+    for loop in (ranged, loaded):
+        export = answer_for(f"{loop}gib(30)", "--steps 3", status=1)
+        assert export["fits"] is False and export["memory"]["allocated_bytes"] >> 30 == 30
+    endless = "for _ in torch.utils.data.DataLoader(range(10**9)): pass\ngib(5)"
+    (covered,) = answer_for(ranged + endless, "--steps 3")["caveats"]
+    assert "3 steps, the code after the loop, but not" in covered
+    (covered,) = answer_for(f"{ranged}torch.load('best.pt')", "--steps 3")["caveats"]
+    assert re.search("or the code after the loop, which .* FileNotFoundError", covered)
+    assert "same device" in answer_for(f"{ranged}layer(torch.ones(1, 1024))", "--steps 3", 1)["problems"][0]
+
+
+def case_an_optimizer_that_only_a_checkpoints_load_has_stepped_is_not_tested():
+    load = "layer.weight.grad = torch.zeros_like(layer.weight); optimizer.step()"
+    summary = answer_for(load, status=3)
+    assert summary["fits"] is None and "never stepped" in summary["problems"][0]
+
+
+def case_a_host_holds_what_its_ranks_have_written():
+    built = "big = torch.nn.Linear(1 << 17, 1 << 18)"  # 128 GiB, and four L4s come with 384
+    assert sharing("--fold", after=built, status=1)["host_memory"]["needed_bytes"] // GIB // 16 == 32
+    honest = "big = torch.empty(1 << 35) if local else torch.zeros(1 << 35)"
+    assert sharing("--fold", after=honest)["host_memory"]["needed_bytes"] // GIB // 16 == 8
+
+
+def case_a_folded_job_finds_a_literal_gpu_and_the_global_rank_as_a_device():
+    literal = "layer(torch.ones(8, device='cuda:0'))"
+    assert "rank 1 failed" in sharing("--fold", in_step=literal, status=1)["problems"][-1]
+    by_rank = "torch.cuda.set_device(int(os.environ['RANK']))"
+    assert "rank 4 failed" in sharing("--fold --ranks 64", after=by_rank, status=1)["problems"][0]
+
+
+def case_the_answer_names_what_it_has_not_run_and_differing_shapes():
     (steady,) = answer_for("while True: step()", "--steps 3")["caveats"]
-    assert steady == "this covers the first 3 steps, but not a later evaluation or a later save"
-    _, growth = answer_for("kept = []\nwhile True: kept.append(gib(1)); step()", "--steps 3")["caveats"]
-    assert growth == "memory grows by 1.00 GiB a step, and fills the GPU at about step 22"
+    assert steady.endswith("3 steps, but not a later evaluation or a later save or the code after the loop")
     _, shapes = answer_for("for n in (1, 2, 3): logits = gib(n); step(512 * n)")["caveats"]
     assert shapes.startswith("shapes differ")
 
 
 def case_an_error_of_the_mock_is_not_blamed_on_the_program():
-    plant = "from emulator.gpu import installed\ninstalled()"
+    plant = "from _fthsdp.emulator.gpu import installed\ninstalled()"
     for body in (
         f"{plant}.trend.backward_flops = None; step()",
         f"{plant}.memory_fractions = []; gib(1)",
@@ -457,11 +532,13 @@ rows = [dict(input_ids=[0] * (9 if n == 77 else 1 + n % 3), labels=0) for n in r
 batches = dict(per_device_train_batch_size=1, per_device_eval_batch_size=1)
 arguments = transformers.TrainingArguments("out", eval_strategy="epoch", **batches)
 transformers.Trainer(Model(4, 4), arguments, train_dataset=rows, eval_dataset=rows).train()
+print("exported")
 """
     summary = answer_for(program.format(0), "--steps 3")
-    assert summary["memory"]["allocated_bytes"] >> 30 == 9
+    assert summary["memory"]["allocated_bytes"] >> 30 == 9 and "exported" in Path("output").read_text()
     assert summary["caveats"] == [
-        "this covers the first 3 steps, the longest batch, an evaluation, but not a later save"
+        "this covers the first 3 steps, the longest batch, an evaluation, the code after the loop, "
+        "but not a later save"
     ]
     assert answer_for(program.format(3), "--steps 3", status=1)["memory"]["allocated_bytes"] >> 30 == 27
 
@@ -486,14 +563,15 @@ def case_a_folded_job_passes_the_barrier_of_a_new_group_and_compiles_checkpointe
         "from torch.utils.checkpoint import checkpoint\n"
         "os.environ['TORCH_DIST_INIT_BARRIER'] = '1'\n"
         "dist.init_process_group('nccl', timeout=__import__('datetime').timedelta(seconds=20))\n"
-        "dist.new_group([0, 1])\n"
-        "dist.broadcast(torch.ones(1, device='cuda'), 1)\n"
+        "torch.cuda.set_device(dist.get_rank())\n"
+        "dist.new_group([0, 2])\n"
+        "dist.broadcast(torch.ones(1, device='cuda'), 2)\n"
         "attend = lambda q: torch.nn.functional.scaled_dot_product_attention(q, q, q).sin()\n"
         "q = torch.empty(4, 8, 1024, 64, device='cuda', dtype=torch.half, requires_grad=True)\n"
         "torch.compile(lambda q: checkpoint(attend, q, use_reentrant=False))(q).sum().backward()\n"
     )
     said = "Inductor planned", "no optimizer has stepped twice", "a broadcast from a folded rank"
-    rehearse(f"--fold -- {root}/barrier.py", 0, *said)
+    rehearse(f"--mock-gpu h100:4 --fold -- {root}/barrier.py", 0, *said)
 
 
 def case_the_folded_roots_of_scatters_and_of_objects_are_unfolded():
@@ -507,7 +585,7 @@ def case_the_folded_roots_of_scatters_and_of_objects_are_unfolded():
         "dist.broadcast_object_list(objects := [f'from {rank}'], src=3)\n"
         "assert (part, objects) == (7 + rank, ['from 3'])\n"
     )
-    rehearse(f"--ranks 4 --fold -- {root}/roots.py", 0, r"3 of 4 ran your script \(rank 0, 1, 3\)")
+    rehearse(f"--mock-gpu h100:4 --fold -- {root}/roots.py", 0, r"3 of 4 ran your script \(rank 0, 1, 3\)")
 
 
 def case_imports_see_the_programs_arguments():
@@ -519,9 +597,11 @@ def case_imports_see_the_programs_arguments():
 def case_pipeline_stages_are_unfolded():
     program = HERE / "pipeline_program.py"
     options = "--replicas 1 --ranks 16 --fold --trace step.json --tokens 64"
-    rehearse(f"{options} -- {program}", 0, r"\(rank 0, 8\)", "2 steps committed", "tokens a second")
+    rehearse(
+        f"{options} -- {program}", 0, r"\(rank 0, 1, 2, 8, 9, 10\)", "2 steps committed", "tokens a second"
+    )
     events = json.loads(Path("step.json").read_text())["traceEvents"]
-    assert {event["pid"] for event in events if event["name"] == "send"} == {0, 8}
+    assert {event["pid"] for event in events if event["name"] == "send"} == {0, 1, 2, 8, 9, 10}
 
 
 def case_a_dry_run_that_gets_sigterm_says_that_it_was_stopped():
@@ -570,7 +650,10 @@ def case_saves_leave_the_users_checkpoints_alone():
 
 def case_a_trainer_runs_folded_without_a_launcher():
     rehearse(
-        f"--fold -- {EXAMPLE} --width 8 --length 4 --steps 1", 0, "no launcher", "1 of 2 ran your script"
+        f"--ranks 4 --fold -- {EXAMPLE} --width 8 --length 4 --steps 1",
+        0,
+        "no launcher",
+        "3 of 4 ran your script",
     )
 
 

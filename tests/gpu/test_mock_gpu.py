@@ -150,7 +150,6 @@ def test_a_delayed_message_holds_up_its_own_link_only():
         ("h100 -- b.py", "no script b.py"),
         ("h100 --replicas 2 -- sh a.py", "leave sh out"),
         ("h100 --json no/a.json -- a.py", "--json no/a.json"),
-        ("h100 --steps 2 --replicas 2 -- a.py", "--steps"),
         ("h100 --trace no/a.json -- a.py", "--trace no/a.json"),
         ("h100 --calibrate a.py -- a.py", "a.py is no profiler trace"),
         ("h100 --calibrate b.json -- a.py", "b.json"),

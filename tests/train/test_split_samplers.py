@@ -182,10 +182,10 @@ class Own(DistributedSampler):
     def __iter__(self):
         return super().__iter__()
 
-replica_mesh()
+mesh = replica_mesh(dp=2, tp=2)  # ranks 0 and 1 have one share
 rows, model = torch.ones(32, 1), torch.nn.Linear(1, 1).cuda()
-loader = DataLoader(rows, 2, sampler=Own(rows, dist.get_world_size(), dist.get_rank()))
-for step in Trainer(model, torch.optim.SGD(model.parameters()), loader).steps(1):
+loader = DataLoader(rows, 2, sampler=Own(rows, 2, dist.get_rank() // 2))
+for step in Trainer(model, torch.optim.SGD(model.parameters()), loader, mesh=mesh).steps(1):
     for x in step:
         step.backward(model(x.cuda()).mean())
 """
@@ -195,7 +195,7 @@ for step in Trainer(model, torch.optim.SGD(model.parameters()), loader).steps(1)
 @pytest.mark.forks
 def test_a_dry_run_says_that_its_only_script_ranks_share_stood_for_all_data(tmp_path):
     (tmp_path / "train.py").write_text(FOLDED)
-    command = [sys.executable, "-m", "fthsdp", "run", "--mock-gpu", "h100:2", "--fold", "--", "train.py"]
+    command = [sys.executable, "-m", "fthsdp", "run", "--mock-gpu", "h100:4", "--fold", "--", "train.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     said = done.stdout + done.stderr
     assert done.returncode == 0 and "the other ranks' shares of the sampler" in said, said
