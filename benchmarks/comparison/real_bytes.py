@@ -60,6 +60,8 @@ def alone(megabytes: int, costs: dict[str, dict[str, Cost]]) -> Iterator[Row]:
     ours, plain = costs["trainer"], costs["plain"]
     for what, cost in ours.items():
         yield compared(megabytes, what, cost, "`dcp.load`" if what == "resume" else "plain loop", plain[what])
+    bare = "first start without a warm-up and checkpoints"
+    yield compared(megabytes, bare, costs["bare"]["first start"], "plain loop", plain["first start"])
     size = megabytes * 1e6
     moved = (
         f"{c['read'] / size:.2f} and {c['written'] / size:.2f}" for c in (ours["resume"], plain["resume"])
@@ -208,7 +210,7 @@ def main() -> None:
     systems = {"fthsdp": sys.executable, **dict(options.release)}
     where = f"{machine()}. The load average was {os.getloadavg()[0]:.1f} at the start."
     needs_plain = {"alone", "replicas"} & set(options.only)
-    loops = ["plain", "trainer"] if "alone" in options.only else ["plain"]
+    loops = ["plain", "trainer", "bare"] if "alone" in options.only else ["plain"]
     costs = {size: in_turns(loops, size, options.runs) for size in sizes if needs_plain}
     for part in options.only:
         began_s = time.monotonic()

@@ -89,21 +89,22 @@ def hsdp(megabytes: int) -> None:
     dist.barrier()
 
 
-def trainer(megabytes: int, is_sharded: bool = False) -> None:
+def trainer(megabytes: int, is_sharded: bool = False, is_bare: bool = False) -> None:
     from fthsdp import Trainer, Update, replica_mesh
 
     is_launched = "FTHSDP_REPLICA" in os.environ
-    is_on_disk = "://" not in os.environ.get("FTHSDP_CHECKPOINTS", "")
+    awaits_save = not is_bare and "://" not in os.environ.get("FTHSDP_CHECKPOINTS", "")
     resumes = not is_launched and "FTHSDP_BEGIN_WITH" in os.environ
     model, optimizer, loader = build(megabytes, replica_mesh() if is_sharded else None)
-    job = Trainer(model, optimizer, loader, save_every=10**6, save_last=not resumes)
+    options: Any = {"warm_up": False} if is_bare else {"save_every": 10**6, "save_last": not resumes}
+    job = Trainer(model, optimizer, loader, **options)
     trained: int | None = None
     for step in job.steps(until=10**6 if is_launched else STEPS + 1 + 2 * resumes):
         # A hook would also see the updates that a recovery replays, and would wait for whole snapshots.
         last: Update | None = job.last_update
         if last is not None and trained is not None and step.number > trained:
             report("update", members=last.replicas)
-            while is_on_disk and not any(Path().glob("**/initial")):  # that save belongs to no usual step
+            while awaits_save and not any(Path().glob("**/initial")):  # that save belongs to no usual step
                 time.sleep(0.05)
         trained = None if step.warm_up else step.number
         for inputs in step:
@@ -112,6 +113,10 @@ def trainer(megabytes: int, is_sharded: bool = False) -> None:
 
 def sharded(megabytes: int) -> None:
     trainer(megabytes, is_sharded=True)
+
+
+def bare(megabytes: int) -> None:
+    trainer(megabytes, is_bare=True)
 
 
 def memory(megabytes: int) -> None:
@@ -171,6 +176,6 @@ def torchft(megabytes: int) -> None:
 if __name__ == "__main__":
     if "://" in os.environ.get("SAVED", "") + os.environ.get("FTHSDP_CHECKPOINTS", ""):
         import s3fs  # noqa: F401  (no time includes imports)
-    loops = {loop.__name__: loop for loop in (plain, hsdp, trainer, sharded, memory, torchft)}
+    loops = {loop.__name__: loop for loop in (plain, hsdp, trainer, bare, sharded, memory, torchft)}
     loops[sys.argv[1]](int(sys.argv[2]))
     os._exit(0)  # Python takes a second to unload torch
