@@ -148,7 +148,7 @@ class Machine:
         self.lock = threading.RLock()
         self.streams = Streams(order_seed)
         self.allocators = [Allocator(model.memory_bytes, partial(self.sync_device, d)) for d in range(count)]
-        self._host = Allocator(sys.maxsize, lambda: None)
+        self.pinned_memory = Allocator(sys.maxsize, lambda: None)
         self._blocks: dict[int, Block] = {}
         self._pinned: dict[int, Block] = {}
         self._events: dict[int, tuple[Clock, int]] = {}
@@ -269,7 +269,7 @@ class Machine:
             self.collect()
             self.before_allocation()
             if stream == HOST:
-                block = self._host.allocate(size, HOST)
+                block = self.pinned_memory.allocate(size, HOST)
                 block.has_values, self._pinned[block.address] = True, block
                 return block.address
             device, capture = stream % MAX_DEVICES, self.capture and self.capturing(stream)
@@ -316,7 +316,9 @@ class Machine:
                 with PlainTorch():
                     self.streams.execute(self.streams.clocks[stream])
             owner = block.pool[0]
-            (self._host if owner == HOST else self.allocators[owner % MAX_DEVICES]).free(block, awaited)
+            (self.pinned_memory if owner == HOST else self.allocators[owner % MAX_DEVICES]).free(
+                block, awaited
+            )
 
     def _move(self, target: int, source: int, size: int) -> None:
         """Copy the content of a resized storage from its old block to its new one."""

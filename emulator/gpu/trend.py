@@ -40,8 +40,8 @@ class Trend:
 
 def rise(values: list[int]) -> float:
     """Return the rise for each value, if the minimum rises from each third of ``values`` to the next, and
-    the last third has a new maximum."""
-    if not (third := len(values) // 3) or max(values[-third:]) <= max(values[:-third]):
+    the maximum from the second to the last."""
+    if not (third := len(values) // 3) or max(values[-third:]) <= max(values[-2 * third : -third]):
         return 0
     last, middle, first = (min(values[::-1][part * third :][:third]) for part in range(3))
     return max(0, min(last - middle, middle - first)) / third

@@ -31,7 +31,7 @@ class HostMeter:
 
     def end_step(self) -> None:
         hollow_bytes, _ = torch.ops.mock_gpu.hollow_bytes()
-        self._tensor_bytes.append(hollow_bytes + self._machine._host.requested.current)
+        self._tensor_bytes.append(hollow_bytes + self._machine.pinned_memory.requested.current)
 
     def use(self) -> HostUse:
         machine = self._machine
@@ -41,7 +41,7 @@ class HostMeter:
         return HostUse(
             host=own_host(),
             local_rank=int(os.getenv("LOCAL_RANK") or machine.world_rank),
-            peak_bytes=rest_bytes + hollow_bytes + machine._host.peak_bytes,
+            peak_bytes=rest_bytes + hollow_bytes + machine.pinned_memory.peak_bytes,
             training_bytes=rest_bytes + max(self._tensor_bytes, default=0),
             growth_bytes=round(rise(list(self._tensor_bytes))),
             began_s=psutil.Process().create_time(),
