@@ -146,7 +146,7 @@ def inputs(example: Example) -> dict[str, str]:
     job = example.job
     return {
         "job file": f"[`{example.file}`](../../examples/jobs/{example.file})",
-        "replicas, and buildings": f"{example.replicas}, {job.cluster.buildings}",
+        "replicas, and buildings": f"{example.replicas}, {job.buildings}",
         "step, s": f"{job.model.step_seconds:g}",
         "trained tensors": str(example.tensors),
         "a GPU's gradients, GB": f"{sizes(job).gradients / 1e9:.2f}",

@@ -118,7 +118,7 @@ def row(folder: Path, kind: str, failures: int, period_s: float) -> str:
     """Return the line of the table for a job that has run."""
     real = real_share(folder, failures * period_s)
     answer = forecast(folder, kind, period_s)
-    share = answer["effective"]["mean"]
+    share = answer["effective"]["mean"] + answer["lost"]["commit"]  # whole steps, as in ``real_share``
     job = answer["job"]
     times = f"{job['model']['step_seconds']:.2f} s | {job['failures']['restart_seconds']:.1f} s"
     return f"| {NAMES[kind]} | {times} | {real:.1%} | {share:.1%} | {100 * (share - real):+.1f} |"

@@ -87,7 +87,7 @@ def seeking(feed: IteratedFeed, config: JobConfig) -> Seeking | None:
             reader.get(batches := batches + 1)
         in_step = config.samples_per_step * config.replicas / feed._shards / feed.batch
         length = round(reader.length / reader._stride / in_step) or None
-        return Seeking((time.monotonic() - began_s) / batches * in_step, length, not feed._is_whole)
+        return Seeking((time.monotonic() - began_s) / batches * in_step, length)
     return None
 
 

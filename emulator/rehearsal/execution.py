@@ -216,7 +216,8 @@ class RehearsedExecution(Execution):
                 self.machine.substitute("the shards' first batches", instead)
         self._survey_shards(feed, loaders)
         if not (self.me.life or self.me.position):
-            report(self.rehearsal.folder, Seen(stream=seeking(feed, self.config)))
+            seen = Seen(stream=seeking(feed, self.config), sharded_data=not feed._is_whole)
+            report(self.rehearsal.folder, seen)
         return {f"the first batch of shard {n} of {feed._shards}": first for n, first in firsts.items()}
 
     def _survey_shards(self, feed: IteratedFeed, loaders: ExtraLoaders) -> None:

@@ -57,6 +57,7 @@ def write_planning(
         buckets=job.buckets if job else None,
         commit_seconds=job.commit_seconds if job else None,
         stream=min(streams, key=lambda stream: stream.seconds_per_step, default=None),  # the least disturbed
+        sharded_data=any(each.sharded_data for each in seen),
         pauses=_longest_pauses(seen),
         warnings=[*dict.fromkeys(_warnings(reports, seen, fit, step, check or {}))],
     )

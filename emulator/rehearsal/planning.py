@@ -32,12 +32,10 @@ class Seeking(msgspec.Struct, frozen=True):
 
     seconds_per_step:  for a rank to read past its data of one step, on the dry run's machine
     epoch_steps:       the length of an epoch, if one has ended
-    sharded:           whether it is ``Sharded`` data, in which the survivors of a failure must seek too
     """
 
     seconds_per_step: float
     epoch_steps: int | None = None
-    sharded: bool = False
 
 
 class Pause(msgspec.Struct, frozen=True):
@@ -66,6 +64,7 @@ class Planning(msgspec.Struct, frozen=True, kw_only=True):
     buckets:         of its gradients
     commit_seconds:  the part of the predicted step that is the commit
     stream:          None if the data can seek
+    sharded_data:    whether it is ``Sharded``, so that a constant batch waits for each seek and each pause
     """
 
     format: int = FORMAT
@@ -89,6 +88,7 @@ class Planning(msgspec.Struct, frozen=True, kw_only=True):
     buckets: int | None = None
     commit_seconds: float | None = None
     stream: Seeking | None = None
+    sharded_data: bool = False
     pauses: list[Pause] = []
     warnings: list[Caveat] = []
 

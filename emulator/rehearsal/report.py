@@ -138,6 +138,7 @@ class Seen(msgspec.Struct, tag=True):
     """Has one thing that a rank has seen of the job, and that a forecast must know."""
 
     stream: Seeking | None = None
+    sharded_data: bool = False
     pause: Pause | None = None
     warning: Caveat | None = None
     asked_every: int = 0  # the script has called ``step.due`` with this period

@@ -1,6 +1,6 @@
 """Lists the kinds of failure that a job can expect in its planned days, each in its worst form.
 
-The seeds of a job that seldom fails draw few failures or none. So each kind also gets a short run of its own.
+The seeds of a job that seldom fails draw one failure each. So each kind also gets a short run of its own.
 """
 
 from __future__ import annotations
@@ -22,8 +22,16 @@ from faultinject.spares import Interruption
 from faultinject.vocabulary import Crash, GpuBroken, Hang, LauncherDelay, Slow
 
 from ._skips import recovery_seconds, restart_seconds
-from .availability import UNLIKELY, outages_in_plan
-from .emulated import away_seconds, hang_share, lost_host_share, mtbf_seconds, settings_of, whole_faults_of
+from .availability import UNLIKELY, independent_outages, mean_outages, outages_in_plan
+from .emulated import (
+    away_seconds,
+    fatal_share,
+    hang_share,
+    lost_host_share,
+    mtbf_seconds,
+    settings_of,
+    whole_faults_of,
+)
 from .job import PlannedJob, Run, changed
 from .sizes import fetch_seconds
 from .survey import survey
@@ -123,12 +131,24 @@ def planned_failures(job: PlannedJob) -> float:
 def expected_outages(job: PlannedJob) -> float:
     """Return how often all replicas are down at once in the planned days, or 0 if that is unlikely. Unlike
     ``outages_in_plan``, this counts clusters of failures, and power cuts that were not drawn."""
-    found = 0.0
-    if not job.recorded:
-        found = overlaps(job, job.layout.replicas, away_seconds(job))
-        if job.shape.buildings_used == 1 < job.layout.replicas:
-            found += planned_failures(job) * job.failures.bursts * (1 - RACKS_OF_BURSTS)
+    found = _undrawn_outages(job)
     return max(outages_in_plan(job), found if found > UNLIKELY else 0.0)
+
+
+def rollbacks_in_plan(job: PlannedJob) -> float:
+    """Return ``expected_outages`` however unlikely they are, with those of the days that a log lacks."""
+    unlogged = max(0.0, 1 - survey(job).seconds / 86_400 / job.plan.days) if job.recorded else 0.0
+    by_chance = unlogged * independent_outages(job, away_seconds(job))
+    return max(mean_outages(job), _undrawn_outages(job), by_chance)
+
+
+def _undrawn_outages(job: PlannedJob) -> float:
+    if job.recorded:
+        return 0.0
+    found = overlaps(job, job.layout.replicas, away_seconds(job))
+    if job.shape.buildings_used == 1 < job.layout.replicas:
+        found += planned_failures(job) * job.failures.bursts * (1 - RACKS_OF_BURSTS)
+    return found
 
 
 def unlogged_overlaps(job: PlannedJob, replicas: int) -> float:
@@ -137,8 +157,9 @@ def unlogged_overlaps(job: PlannedJob, replicas: int) -> float:
     found = survey(job) if job.recorded else None
     if found is None or any(burst.replicas >= replicas for burst in found.worst) or replicas == 1:
         return 0.0
-    fatal = sum(event.effect != "flap" for event in job.recorded) / len(job.recorded)
-    count = overlaps(job, replicas, away_seconds(job), fatal) * (1 - found.seconds / 86_400 / job.plan.days)
+    count = overlaps(job, replicas, away_seconds(job), fatal_share(job)) * (
+        1 - found.seconds / 86_400 / job.plan.days
+    )
     return count if count > UNLIKELY else 0.0
 
 

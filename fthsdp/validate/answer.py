@@ -4,35 +4,39 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from statistics import fmean, median
+from statistics import median
 
 import msgspec
 
 from emulator.results.summary import release
 from ftruntime.protocol.config import Timeouts
 
-from ._commit import with_commit
-from ._failure_kinds import expected_outages, failure_kinds, unlogged_overlaps
+from ._failure_kinds import expected_outages, failure_kinds, planned_failures, unlogged_overlaps
 from ._sooner import Sooner, sooner
 from .assumptions import Assumption, assumptions
 from .availability import (
+    COMMIT,
+    EVALUATION,
     INITIAL_WEIGHTS,
     MAINTENANCE,
     NO_SPARE,
     ROLLBACKS,
+    SEEKING,
     UNLIKELY,
     long_term_losses,
     outages_in_plan,
     steps_per_rollback,
 )
 from .capacity import Check
-from .compare import Part, System, parts, systems, with_absence
-from .emulated import away_seconds, mtbf_seconds
+from .compare import Part, System, parts, systems, with_absence, with_commit
+from .data_and_pauses import behind_share, seek_at
+from .emulated import away_seconds, fatal_share, mtbf_seconds
 from .gpu_loss import GpuLossEstimate, shrunk_share
 from .job import Accept, PlannedJob
 from .job_file import MOST_RUN_HOURS, MOST_RUN_STEPS
 from .labels import label
 from .more_replicas import more_replicas
+from .outlook import Outlook, failures_share, outlook
 from .plan import Plan, plan
 from .record import duration_text, reading
 from .seed import AWAY, SHRUNK, SeedResult
@@ -40,7 +44,7 @@ from .sizes import with_best_storage
 from .spread import Spread, each_costs, mean_share, percent_format, share_left
 from .survey import Survey, survey
 
-SCHEMA = 1
+SCHEMA = 2  # In 1, ``effective`` includes the commits.
 TRAINING_TIME = "effective training time"  # name of the check that compares it with what is asked for
 LONGEST_STALL = "longest stall"
 FAILURES_A_SEED = 4  # that are advised if the sample is too small
@@ -76,18 +80,20 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     acceptance:   the checks that its emulated runs are good enough
     gap_seconds:  the time between failures in the whole job
     read:         lines that summarise the job's failure log
-    effective:    the share of time spent training, with its confidence interval; null if nothing was emulated
+    effective:    the goodput: the share of time spent training, without commits, and its confidence
+                  interval; null if nothing was emulated
     lost:         the remaining time, as a share for each cause, such as a phase of a stall or absent replicas
     stalls:       the seconds that each pause of all replicas lasted
     catch_ups:    the seconds that each returning replica needed to catch up
-    systems:      how a synchronous job and FT-HSDP as published would fare at the same failure rate. A row's
-                  ``effective`` leaves out its ``commit``, so the row with the highest one ends first
+    systems:      how a synchronous job and FT-HSDP as published would fare at the same failure rate. The
+                  row with the highest ``effective`` ends first, and the last row's is the goodput
     parts:        the duration of each phase of the stall after one failure
     levers:       possible improvements, largest first
     plan:         duration, cost and spares (``plan.py``); null where nothing was emulated
+    outlook:      rollbacks, a late failure and the weightiest assumptions (``outlook.py``); null likewise
     gpu_loss:     restarting against shrinking (``gpu_loss.py``); null where it was not estimated
     invariants:   name -> [times checked, times violated]
-    seeds:        (seed, effective training time, failures that struck, trace hash) of each run
+    seeds:        (seed, share of its time in whole steps, failures that struck, trace hash) of each run
     virtual_hours:  the time that those runs cover; ``skipped_hours`` of it were steady, and not emulated
     kinds:        the stall and the cost of each kind of failure that the job can expect
     assumptions:  the figures that the answer rests on, each with its source
@@ -114,6 +120,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     parts: list[Part] = []
     levers: list[Lever] = []
     plan: Plan | None = None
+    outlook: Outlook | None = None
     gpu_loss: GpuLossEstimate | None = None
     invariants: dict[str, tuple[int, int]] = {}
     seeds: list[tuple[int, float, int, str]] = []
@@ -160,7 +167,8 @@ def answer(
     emulated = _effective(job, runs, kinds)
     effective, lost = _with_long_term_losses(job, runs, emulated)
     compared = _compared(job, emulated, lost)
-    stall = _stall_check(job, [*runs, *bursts], kinds)
+    likely = [run for run in runs if not run.is_early]  # The others' kinds are judged by their chance.
+    stall = _with_seek(job, _stall_check(job, [*likely, *bursts], kinds))
     limits_stalls = applies(job, "longest_stall_seconds")
     trains = _effective_check(job, effective, lost, runs)
     best = with_best_storage(job)
@@ -170,7 +178,7 @@ def answer(
     accepted = [
         trains,
         *([stall] if limits_stalls else []),
-        *([_lost_steps_check(job, runs, bursts)] if applies(job, "lost_steps") else []),
+        *([_lost_steps_check(job, likely, bursts)] if applies(job, "lost_steps") else []),
         _safety_check(runs, drill, bursts, {kind.name: run for kind, run in zip(kinds, struck, strict=True)}),
     ]
     reasons = _reasons([*checks, *accepted])
@@ -189,6 +197,7 @@ def answer(
         catch_ups=sorted(seconds for run in runs for seconds in run.history.catch_ups),
         systems=compared,
         plan=planned,
+        outlook=outlook(job, effective.mean, lost, planned.bills[-1].days),
         parts=parts(runs),
         levers=_levers(lost),
         invariants=_invariants([*runs, drill, *bursts, *struck]),
@@ -241,8 +250,15 @@ def _effective(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_Kin
     if not job.shrinks:
         return left
     shrunk = mean_share([run.lost[SHRUNK] for run in runs])
-    if not all(run.lost[SHRUNK] for run in runs):  # Shortages are then too rare for these runs to measure.
-        shrunk = msgspec.structs.replace(shrunk, high=max(shrunk.high, shrunk_share(job)))
+    if not all(run.lost[SHRUNK] and not run.is_early for run in runs):
+        # Shortages are too rare for these runs to measure, and a failure that came early has added one.
+        model = shrunk_share(job)
+        is_biased = any(run.is_early for run in runs)
+        shrunk = (
+            Spread(model, 0.0, model)
+            if is_biased
+            else Spread(shrunk.mean, shrunk.low, max(shrunk.high, model))
+        )
     shares = (left.mean - shrunk.mean, left.low - shrunk.high, left.high - shrunk.low)
     return Spread(*(max(0.0, share) for share in shares))
 
@@ -255,27 +271,19 @@ def _with_undrawn(cost: Spread, runs: Sequence[SeedResult], kinds: Sequence[_Kin
 
 
 def _failure_cost(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the seconds of training that a failure costs, with a confidence interval.
-
-    If the runs had no failure, the cost of one must be assumed. The mean then assumes that a failure idles
-    one replica for the time of a restart. The upper bound assumes that it idles all replicas.
-    """
+    """Return the seconds of training that a failure costs, with a confidence interval."""
     struck = [_struck(job, run) for run in runs]
     lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
-    if not sum(struck) or not sum(lost):
-        away = away_seconds(job)
-        return Spread(away / job.layout.replicas, 0.0, away)
-    return each_costs(lost, struck)
+    return each_costs(lost, struck) if sum(struck) else Spread(0.0, 0.0, 0.0)  # as after a violation at once
 
 
 def _lost(job: PlannedJob, runs: Sequence[SeedResult], effective: Spread) -> dict[str, float]:
     """Return the share of time that is lost to each cause. With the training time they add up to 1."""
-    struck, names, gap = sum(_struck(job, run) for run in runs), runs[0].lost, mtbf_seconds(job)
-    shrunk = {SHRUNK: fmean(run.lost[SHRUNK] for run in runs)} if job.shrinks else {}
-    if not struck:
-        return {**dict.fromkeys(names, 0.0), **shrunk, AWAY: 1 - effective.mean - sum(shrunk.values())}
-    lost = {name: sum(run.lost[name] * run.seconds for run in runs) / struck / gap for name in names}
-    return lost | shrunk
+    seconds = (sum(_struck(job, run) for run in runs) or 1) * mtbf_seconds(job)
+    lost = {name: sum(run.lost[name] * run.seconds for run in runs) / seconds for name in runs[0].lost}
+    if job.shrinks:
+        lost[SHRUNK] = max(0.0, 1 - effective.mean - (sum(lost.values()) - lost[SHRUNK]))
+    return lost
 
 
 def _with_long_term_losses(
@@ -299,10 +307,10 @@ def _with_long_term_losses(
 
 def _compared(job: PlannedJob, emulated: Spread, lost: dict[str, float]) -> list[System]:
     """Return how this runtime, synchronous training and published FT-HSDP would each spend the job's time.
-    Maintenance and a lack of spare hosts cost each of them the same share."""
+    Maintenance, evaluation and a lack of spare hosts cost each of them the same share."""
     losses = long_term_losses(job)
-    absent = 1 - (1 - losses.get(MAINTENANCE, 0.0)) * (1 - losses.get(NO_SPARE, 0.0))
-    trains = emulated.mean - lost.get(ROLLBACKS, 0.0) - lost.get(INITIAL_WEIGHTS, 0.0)
+    absent = 1 - math.prod(1 - losses.get(name, 0.0) for name in (NO_SPARE, MAINTENANCE, EVALUATION))
+    trains = emulated.mean - sum(lost.get(name, 0.0) for name in (ROLLBACKS, INITIAL_WEIGHTS, SEEKING))
     found = systems(job, trains, lost[AWAY] + lost.get(SHRUNK, 0.0), mtbf_seconds(job))
     return [with_commit(job, with_absence(system, absent)) for system in found]
 
@@ -345,11 +353,14 @@ def _lost_steps_check(job: PlannedJob, runs: Sequence[SeedResult], bursts: Seque
         at_worst = 2 * (1 - UNLIKELY / expected)
         lost = max(lost, math.ceil(max(outages, at_worst) * steps_per_rollback(job)))
         why = f"about {lost:,} committed steps are lost to {outages:,} rollbacks in {job.plan.days:g} days"
+        if outages == 1:
+            why = f"a rollback has a chance of over {UNLIKELY:.0%}, and loses about {lost:,} committed steps"
     elif 2 * steps_per_rollback(job) > job.accept.lost_steps:
         warning = _short_log_warning(job, job.layout.replicas)
     if not (lost or warning):
         why += f", and none is expected in {job.plan.days:g} days"
     ok = lost <= job.accept.lost_steps
+    remedy = "use more replicas, evaluate less" if behind_share(job) else "use more replicas"
     return Check(
         name="lost steps",
         ok=ok,
@@ -357,7 +368,7 @@ def _lost_steps_check(job: PlannedJob, runs: Sequence[SeedResult], bursts: Seque
         limit=job.accept.lost_steps,
         unit="steps",
         why=why,
-        mend=warning if ok else "use more replicas, save checkpoints more often, or raise accept.lost_steps",
+        mend=warning if ok else f"{remedy}, save checkpoints more often, or raise accept.lost_steps",
     )
 
 
@@ -409,7 +420,7 @@ def _effective_check(
         used=effective.low,
         limit=least,
         unit="share",
-        why=f"{_training_time_text(job, effective, runs, form)}; required: {least:{form}}",
+        why=f"{_training_time_text(effective, runs, form)}; required: {least:{form}}",
         mend="; ".join(remedies),
     )
 
@@ -422,20 +433,16 @@ def _larger_sample(job: PlannedJob, seeds: int) -> str:
     return f"more seeds may settle it: set run.seeds to {4 * seeds}"
 
 
-def _training_time_text(job: PlannedJob, effective: Spread, runs: Sequence[SeedResult], form: str) -> str:
+def _training_time_text(effective: Spread, runs: Sequence[SeedResult], form: str) -> str:
     """Return a sentence with the share of time spent training, and the number of failures behind it."""
-    struck, hours = sum(len(run.history.strikes) for run in runs), sum(run.seconds for run in runs) / 3600
-    if not struck:
-        rare = f"the MTBF is {mtbf_seconds(job) / 3600:,.0f} hours"
-        found = f"{effective.mean:.2%} ({effective.low:.2%} at worst), estimated from the restart time"
-        return f"{found}: no failure struck in {hours:,.0f} emulated hours, as {rare}"
+    struck = sum(len(run.history.strikes) for run in runs)
     spread = f"{effective.low:{form}} to {effective.high:{form}}"
     return f"{effective.mean:{form}} (95% CI {spread}, from {struck:,} failure{'s' * (struck > 1)})"
 
 
 def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_KindResult]) -> Check:
     """Check the stalls of ``runs``, and those of all kinds of failure but the unlikely worst."""
-    longest = max(run.longest_stall_seconds for run in runs)
+    longest = max((run.longest_stall_seconds for run in runs), default=0.0)
     if job.layout.replicas == 1:  # also if a failure is unlikely
         longest = max(longest, away_seconds(job))
     why = f"training paused for at most {longest:,.0f} s"
@@ -466,6 +473,25 @@ def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_K
     )
 
 
+def _with_seek(job: PlannedJob, stall: Check) -> Check:
+    """Add the longest likely seek for which all replicas wait to the check of the longest ``stall``."""
+    seek = seek_at(job, job.planned_steps)
+    if not (seek.stalls and seek.seconds and stall.ok):
+        return stall
+    remedy = "give the stream a state_dict"
+    # Failures are spread over the job, so one in the last part of it is unlikely.
+    seconds = seek.seconds * (1 - UNLIKELY / (fatal_share(job) * planned_failures(job)))
+    if seconds <= 0:
+        warning = (
+            f"a late failure would add a seek of {duration_text(seek.seconds)}, but is unlikely; {remedy}"
+        )
+        return msgspec.structs.replace(stall, mend=warning) if seek.seconds > stall.limit else stall
+    used = stall.used + seconds
+    why = f"{stall.why}, and for up to {duration_text(seconds)} more while the stream is read again"
+    mend = stall.mend if used <= stall.limit else remedy
+    return msgspec.structs.replace(stall, ok=used <= stall.limit, used=used, why=why, mend=mend)
+
+
 def _stall_remedy(job: PlannedJob, seconds: float) -> str:
     if seconds < job.runtime.timeouts.get("close", Timeouts().close):
         return "a shorter runtime.timeouts.chunk finds what hangs sooner"
@@ -486,7 +512,8 @@ def _levers(lost: dict[str, float]) -> list[Lever]:
     time lost to that cause, which is accurate as long as failures do not overlap.
     """
     found = [
-        Lever("half as many failures", (sum(lost.values()) - lost.get(MAINTENANCE, 0.0)) / 2),
+        Lever("half as many failures", failures_share(lost) / 2),
+        Lever("steps that take twice as long, by more accumulation", lost[COMMIT] / 2),
         Lever("restarts that take half as long", lost[AWAY] / 2),
         Lever("twice as many replicas, of half the size", lost[AWAY] / 2),
         Lever("half of timeouts.chunk, for what hangs", lost["detect"] / 2),
@@ -496,6 +523,10 @@ def _levers(lost: dict[str, float]) -> list[Lever]:
         found.append(Lever("enough spare hosts that no replica shrinks", lost[SHRUNK]))
     if NO_SPARE in lost:
         found.append(Lever("enough spare hosts that no replica waits", lost[NO_SPARE]))
+    if SEEKING in lost:
+        found.append(Lever("a stream with a state_dict", lost[SEEKING]))
+    if EVALUATION in lost:
+        found.append(Lever("half as many evaluations", lost[EVALUATION] / 2))
     if MAINTENANCE in lost:
         found.append(Lever("half as much maintenance", lost[MAINTENANCE] / 2))
     return sorted(found, key=lambda lever: -lever.gain)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from ._commit import commit_share
 from .availability import spares_held
 from .emulated import away_seconds, mtbf_seconds
 from .job import PlannedJob, Source
@@ -12,7 +13,7 @@ from .sizes import state_bytes_per_parameter, write_gbytes
 
 
 class Assumption(msgspec.Struct, frozen=True):
-    """Holds one input of the forecast: its name, its value as text, its job-file ``key`` and its source."""
+    """Holds an input of the forecast: its name, its value, its job-file ``key`` if any, and its source."""
 
     name: str
     value: str
@@ -25,10 +26,14 @@ def assumptions(job: PlannedJob) -> list[Assumption]:
     cluster = job.cluster
     model = job.model
     every = job.runtime.checkpoint_every
+    pause = f"{duration_text(job.evaluation.duration_seconds)} every {job.evaluation.every_steps:,} steps"
     figures = (
         ("time between failures", duration_text(mtbf_seconds(job)), "failures.mtbf_minutes"),
         ("restart time", duration_text(away_seconds(job)), "failures.restart_seconds"),
         ("step time", duration_text(model.step_seconds), "model.step_seconds"),
+        ("commit of a step", duration_text(commit_share(job) * model.step_seconds), ""),
+        ("seek past a step", duration_text(job.data.seek_seconds), "data.seek_seconds"),
+        ("evaluation", pause if job.evaluation.duration_seconds else "none", "evaluation.duration_seconds"),
         ("repair time", duration_text(_repair_seconds(job)), "failures.repair_hours"),
         ("spare hosts", f"{spares_held(job):,}", "layout.spare_hosts"),
         ("maintenance", f"{job.plan.maintenance_hours:g} h a month", "plan.maintenance_hours"),
@@ -44,12 +49,14 @@ def assumptions(job: PlannedJob) -> list[Assumption]:
         ("microbatches", f"{job.runtime.microbatches}", "runtime.microbatches"),
         ("GPU memory", f"{cluster.hbm_gib:.4g} GiB", "cluster.hbm_gib"),
         ("GPUs of a host", f"{cluster.gpus_per_host}", "cluster.gpus_per_host"),
-        ("buildings", f"{min(cluster.buildings, job.layout.replicas)}", "cluster.buildings"),
+        ("buildings", f"{min(job.buildings, job.layout.replicas)}", "cluster.buildings"),
         ("network of a GPU", f"{cluster.nic_gbps:g} Gbit/s", "cluster.nic_gbps"),
         ("storage", f"{round(write_gbytes(job), 2):,g} GB/s", "checkpoints.storage_gbytes"),
     )
+    commit = Source("predicted", "for a 2 GHz host with the store beside it")
     return [
-        Assumption(name, value, key, job.source_of(key)) for name, value, key in (*figures, *_padding(job))
+        Assumption(name, value, key, job.source_of(key) if key else commit)
+        for name, value, key in (*figures, *_padding(job))
     ]
 
 

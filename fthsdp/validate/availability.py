@@ -1,5 +1,5 @@
 """Computes the losses that build up over days and so are not emulated: waiting for spare hosts, maintenance,
-and going back to a checkpoint when all replicas fail at once."""
+going back to a checkpoint when all replicas fail at once, and the script's seeks, pauses and commits."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from bisect import bisect_left
 from faultinject.causes import CAUSES
 from faultinject.spares import BREAK_HOSTS
 
+from ._commit import commit_share
+from .data_and_pauses import behind_share, evaluation_share, mean_seek, seek_share
 from .emulated import away_seconds, hang_share, mtbf_seconds
 from .job import MONTH_HOURS, PlannedJob
 from .sizes import initial_weights_seconds, read_seconds
@@ -18,6 +20,10 @@ ROLLBACKS = "rollbacks"
 INITIAL_WEIGHTS = "initial weights"
 NO_SPARE = "no spare host"
 MAINTENANCE = "maintenance"
+SEEKING = "seeking"
+EVALUATION = "evaluation"
+COMMIT = "commit"
+PLANNED = (MAINTENANCE, EVALUATION, COMMIT)  # the losses that no failure causes
 NEGLIGIBLE = 5e-4  # With enough spare hosts, waiting for one costs less than this share of the time.
 UNLIKELY = 0.05  # With fewer expected outages, a plan has none with 95 % confidence.
 LEAST_SHOWN = 5e-5  # A report would list a smaller share as 0.00 %.
@@ -25,12 +31,15 @@ TAIL_DEVIATIONS = 10
 
 
 def long_term_losses(job: PlannedJob) -> dict[str, float]:
-    """Return the nonzero shares of training time lost to rollbacks, reads, missing spares and maintenance."""
+    """Return the nonzero losses by cause, each as a share of the time that those before it leave."""
     losses = {
         ROLLBACKS: _rollback_share(job),
         INITIAL_WEIGHTS: _recovery_reads_share(job),
+        SEEKING: seek_share(job),
         NO_SPARE: 0.0 if job.layout.spare_hosts is None else waiting_share(job, job.layout.spare_hosts),
         MAINTENANCE: maintenance_share(job),
+        EVALUATION: evaluation_share(job),
+        COMMIT: commit_share(job),
     }
     return {name: min(1.0, share) for name, share in losses.items() if share}
 
@@ -87,22 +96,35 @@ def waiting_share(job: PlannedJob, spares: int) -> float:
 
 
 def outages_in_plan(job: PlannedJob) -> float:
-    """Return how often all replicas are expected to be down at once during the planned days."""
+    """Return ``mean_outages``, or 0 if none was logged or drawn, and one is unlikely."""
+    outages = mean_outages(job)
+    return outages if survey(job).outages or outages > UNLIKELY else 0.0
+
+
+def mean_outages(job: PlannedJob) -> float:
+    """Return how often in the planned days a failure is expected to take the last copy of the newest step."""
+    by_chance = independent_outages(job, away_seconds(job) + mean_seek(job).seconds, behind_share(job))
     found = survey(job)
-    planned_s = 86_400 * job.plan.days
-    if found.seconds:
-        return found.outages * planned_s / found.seconds
-    # Without a log or bursts, replicas fail independently. An outage is a failure while all others are down.
+    if not found.seconds:
+        return by_chance
+    of_script = by_chance - independent_outages(job, away_seconds(job))  # A survey knows no seek or pause.
+    return found.outages * 86_400 * job.plan.days / found.seconds + of_script
+
+
+def independent_outages(job: PlannedJob, down_s: float, behind: float = 0.0) -> float:
+    """Return how many failures in the planned days find all other replicas down, if each fails by itself and
+    is down for ``down_s``. One replica is also no backup for the share ``behind`` of the time."""
     replicas = job.layout.replicas
-    down = away_seconds(job) / (away_seconds(job) + replicas * mtbf_seconds(job))
-    outages = planned_s / mtbf_seconds(job) * down ** (replicas - 1)
-    return outages if outages > UNLIKELY else 0.0
+    down = down_s / (down_s + replicas * mtbf_seconds(job))
+    alone = down ** (replicas - 1)
+    if behind:  # The failure must strike another replica than that one.
+        alone += behind * (1 - down) * (replicas - 1) / replicas * down ** (replicas - 2)
+    return 86_400 * job.plan.days / mtbf_seconds(job) * alone
 
 
 def steps_per_rollback(job: PlannedJob) -> float:
     """Return the mean number of steps since the last checkpoint, or since the start if none is saved."""
-    planned_steps = 86_400 * job.plan.days / job.model.step_seconds
-    return min(job.runtime.checkpoint_every or planned_steps, planned_steps) / 2
+    return min(job.runtime.checkpoint_every or job.planned_steps, job.planned_steps) / 2
 
 
 def _recovery_reads_share(job: PlannedJob) -> float:

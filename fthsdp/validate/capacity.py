@@ -33,6 +33,7 @@ from .sizes import (
     sizes,
     storage_seconds,
     tap_seconds,
+    usual_host_bytes,
     with_best_storage,
 )
 from .survey import survey
@@ -76,25 +77,42 @@ def capacity(job: PlannedJob) -> list[Check]:
 
 def gpu_memory(job: PlannedJob, suggest: bool = True) -> Check:
     """Check the peak memory of a GPU."""
-    used = gpu_bytes(job) / GIB
-    limit = job.accept.memory_share * job.cluster.hbm_gib
-    activations = (
-        f"{job.model.activations_gib:,.1f} GiB, {label(job.source_of('model.activations_gib').kind)}"
+    there, is_measured = job.cluster.hbm_gib, job.seen.gpu_bytes is not None
+    used, limit = gpu_bytes(job) / GIB, _usable_share(job, is_measured) * there
+    source = label(job.source_of("model.activations_gib").kind)
+    activations = f"activations ({job.model.activations_gib:,.1f} GiB, {source})"
+    parts = (
+        f"state, gradients, {activations} and CUDA" if is_measured else f"shards, gradients and {activations}"
     )
-    there = job.cluster.hbm_gib
-    why = f"shards, gradients and activations ({activations}) take {used:,.1f} GiB of {there:g} GiB"
+    why = f"{parts} take {used:,.1f} GiB of {there:g} GiB"
+    if used <= limit < (full := used + job.seen.growth_bytes * job.planned_steps / GIB):
+        step = (limit - used) * GIB / job.seen.growth_bytes
+        why += f", but a leak fills it in step {step:,.0f} of {job.planned_steps:,.0f}"
+        mend = "keep no tensor from step to step, and repeat the dry run"
+        return Check(name="GPU memory", ok=False, used=full, limit=limit, unit="GiB", why=why, mend=mend)
     mend = ""
     if used > limit and suggest:
-        larger = f"use more GPUs, or such with {used / job.accept.memory_share:,.0f} GiB"
+        larger = f"use more GPUs, or such with {used / limit * there:,.0f} GiB"
         mend = _larger_replicas(job, gpu_memory) or f"{larger}: fewer replicas do not help"
     return Check(name="GPU memory", ok=used <= limit, used=used, limit=limit, unit="GiB", why=why, mend=mend)
 
 
+def _usable_share(job: PlannedJob, is_measured: bool) -> float:
+    """Return the share of a memory that the job may use. The default leaves room for what the arithmetic
+    lacks, which a dry run has counted."""
+    return 1.0 if is_measured and "accept.memory_share" not in job.sources else job.accept.memory_share
+
+
 def host_memory(job: PlannedJob, suggest: bool = True) -> Check:
     """Check that a host has the memory for the states and gradients that saves and recoveries keep."""
-    used, limit = host_bytes(job) / GIB, job.accept.memory_share * job.cluster.host_memory_gib
-    there = job.cluster.host_memory_gib
+    there, is_measured = job.cluster.host_memory_gib, job.seen.host_bytes is not None
+    used, limit = host_bytes(job) / GIB, _usable_share(job, is_measured) * there
     why = f"copies for saves and recoveries take up to {used:,.0f} GiB of a host's {there:,.0f} GiB"
+    if is_measured:
+        usual = usual_host_bytes(job) / GIB
+        most = f"up to {used:,.0f} GiB if saves queue up or a recovery is long"
+        why = f"a host needs {usual:,.0f} GiB of {there:,.0f} GiB, and {most}"
+        used = usual if used <= limit else used
     mend = (
         ""
         if used <= limit or not suggest

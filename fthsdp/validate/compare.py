@@ -20,7 +20,9 @@ from faultinject.recovery import (
     synchronous_share,
 )
 
-from .emulated import away_seconds
+from ._commit import commit_share
+from .data_and_pauses import mean_seek
+from .emulated import away_seconds, fatal_share
 from .job import PlannedJob
 from .seed import SeedResult
 from .sizes import storage_seconds
@@ -80,7 +82,12 @@ def synchronous_of(job: PlannedJob, gap: float) -> float:
     """Return the effective training time of synchronous training, with a failure every ``gap`` seconds."""
     checkpoints = job.checkpoints
     interval = checkpoints.minutes_between and 60 * checkpoints.minutes_between
-    return synchronous_share(gap, away_seconds(job), checkpoint_seconds(job), interval)
+    return synchronous_share(gap, _restart_seconds(job), checkpoint_seconds(job), interval)
+
+
+def _restart_seconds(job: PlannedJob) -> float:
+    """Return the mean restart of another system, which must also seek in a stream without a state."""
+    return away_seconds(job) + fatal_share(job) * mean_seek(job).steps * job.data.seek_seconds
 
 
 def checkpoint_seconds(job: PlannedJob) -> float:
@@ -96,7 +103,7 @@ def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> li
     effective, missing:  the emulated shares of the time that this runtime trains, and that replicas are away
     gap:                 the seconds between two failures
     """
-    away = away_seconds(job)
+    away = _restart_seconds(job)
     synchronous = synchronous_of(job, gap)
     memory = synchronous_share(gap, away, 0.0, job.model.step_seconds)
     published = published_share(gap, away, job.layout.replicas)
@@ -120,9 +127,15 @@ def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> li
 
 
 def with_absence(system: System, share: float) -> System:
-    """Return ``system`` with ``share`` of its training time counted as downtime for maintenance or repair."""
+    """Return ``system`` with ``share`` of its training time counted as downtime, as for maintenance."""
     lost = system.effective * share
     return msgspec.structs.replace(system, effective=system.effective - lost, away=system.away + lost)
+
+
+def with_commit(job: PlannedJob, system: System) -> System:
+    """Return ``system`` with the time of its commits taken out of its training time."""
+    share = 0.0 if system.name in (SYNCHRONOUS, IN_MEMORY) else system.effective * commit_share(job)
+    return msgspec.structs.replace(system, effective=system.effective - share, commit=share)
 
 
 def parts(runs: Sequence[SeedResult]) -> list[Part]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterator
+from random import Random
 from typing import Any
 
 from msgspec.structs import replace
@@ -39,9 +40,15 @@ RANKS = 2
 HANG_CAUSE = "NCCL time-out"
 HOST_CAUSES = ("host maintenance", "kernel", "reboot")
 SILENT_NODE_S = 10.0  # The launcher gives a node up after this time (docs/launch.md).
-LEAD_STEPS = 3  # A run trains this many steps before the logged failure that it begins with.
+LEAD_STEPS = 3  # A run trains this many steps before the logged or rare failure that it begins with.
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # Its multiples spread any number of seeds evenly over a log.
 ROOM_GIB = 64.0  # of a mock GPU beside the state: whether the real one has room is judged by ``capacity.py``
+_FATAL_SHARE = sum(
+    cause.percent * outcome.percent / 100
+    for cause in CAUSES
+    for outcome in cause.outcomes
+    if isinstance(outcome.make(Random(0), (0, 0), 0.0, cause.name)[-1], Crash | Hang)
+) / sum(cause.percent for cause in CAUSES)
 
 
 def settings_of(job: PlannedJob, seed: int) -> RunSettings:
@@ -62,7 +69,7 @@ def settings_of(job: PlannedJob, seed: int) -> RunSettings:
         samples_per_step=runtime.microbatches,
         checkpoint_every=runtime.checkpoint_every,
         step_seconds=job.model.step_seconds,
-        buildings=job.cluster.buildings,
+        buildings=job.buildings,
         uplink_gbps=job.cluster.uplink_gbps,
         restart_seconds=away_seconds(job),
         restart_backoff=False,  # The real launcher's is a second, and a measured restart includes it.
@@ -102,7 +109,7 @@ def _shrinking(job: PlannedJob, settings: RunSettings) -> RunSettings:
 
 def steps_of(job: PlannedJob) -> int:
     """Return the number of steps in one run, including those that are skipped."""
-    return max(1, round(job.run.hours * 3600 / job.model.step_seconds))
+    return max(2 * LEAD_STEPS, round(job.run.hours * 3600 / job.model.step_seconds))
 
 
 def _overrides(job: PlannedJob) -> dict[str, object]:
@@ -163,6 +170,24 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
 
 def whole_faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     """Return the faults of one seed, at the ranks of the whole job."""
+    early_s = early_seconds(job, seed)
+    return (
+        tuple(replace(f, at=round(f.at - early_s, 3)) if f.at and early_s else f for f in faults)
+        for faults in _at_their_times(job, seed)
+    )
+
+
+def early_seconds(job: PlannedJob, seed: int) -> float:
+    """Return by how much a seed's failures are brought forward, so that the run meets one however rare they
+    are. That changes no forecast's mean, which is the cost of a failure times their rate."""
+    step_s = job.model.step_seconds
+    first_s = next((faults[0].at for faults in _at_their_times(job, seed) if faults[0].at), 0.0)
+    if job.burst_at is not None or first_s < 3600 * job.run.hours - away_seconds(job):
+        return 0.0
+    return max(0, int(first_s / step_s) - LEAD_STEPS) * step_s
+
+
+def _at_their_times(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     if job.shrinks:
         return faults_with_repairs(job, seed)
     return _interruptions(job, seed, _begin_seconds(job, seed), None)
@@ -191,6 +216,13 @@ def as_a_real_hang(fault: AnyFault, replicas: int, round_s: float) -> AnyFault:
     if replicas == 1:
         return Drain(replica=0, duration=round_s, sigterm=True, at=fault.at, cause=fault.cause)
     return replace(fault, rank=(fault.rank[0], 0))
+
+
+def fatal_share(job: PlannedJob) -> float:
+    """Return the share of the job's failures after which a replica restarts."""
+    if job.recorded:
+        return sum(event.effect != "flap" for event in job.recorded) / len(job.recorded)
+    return job.failures.bursts + (1 - job.failures.bursts) * _FATAL_SHARE
 
 
 def hang_share(job: PlannedJob) -> float:

@@ -11,7 +11,7 @@ from html import escape
 from typing import Any
 
 from .answer import Answer
-from .availability import INITIAL_WEIGHTS, MAINTENANCE, NO_SPARE, ROLLBACKS
+from .availability import COMMIT, EVALUATION, INITIAL_WEIGHTS, MAINTENANCE, NO_SPARE, ROLLBACKS, SEEKING
 from .gpu_loss import Curve, GpuLossEstimate
 from .history import CATCHING_UP, DOWN, TRAINING, History, Strike
 from .labels import label
@@ -54,6 +54,9 @@ REASONS = {
     MAINTENANCE: "maintenance",
     ROLLBACKS: "rollbacks to a checkpoint",
     INITIAL_WEIGHTS: "a replica read the initial weights",
+    SEEKING: "seeking in the stream",
+    EVALUATION: "evaluation",
+    COMMIT: "the commit of each step",
     "detect": "detecting a failure",
     "reconfigure": "reconfiguring the all-reduce",
     "retry": "retrying a step",
@@ -68,7 +71,7 @@ def systems(found: Answer) -> Figure:
     """Draw the shares of time of each compared system, as stacked bars."""
     rows = found.systems
     kinds = (
-        ("training", "effective", "@train"),
+        ("goodput", "effective", "@train"),
         ("commit", "commit", "@phase3"),
         ("replica down", "away", "@away"),
         ("stalled", "stalled", "@lost"),
@@ -114,7 +117,9 @@ def waterfall(found: Answer) -> Figure:
 
 
 def _colour(name: str) -> str:
-    return "@away" if name in (AWAY, SHRUNK, NO_SPARE, MAINTENANCE, INITIAL_WEIGHTS) else "@lost"
+    if name == COMMIT:
+        return "@phase3"
+    return "@away" if name in (AWAY, SHRUNK, NO_SPARE, MAINTENANCE, INITIAL_WEIGHTS, EVALUATION) else "@lost"
 
 
 def _a_day(share: float) -> str:
@@ -234,7 +239,7 @@ def gpu_loss(found: GpuLossEstimate) -> Figure:
         for curve in found.curves
     ]  # fmt: skip
     lowest = 100 * min(min(curve.effective) for curve in found.curves[1:])  # without spares, restarts reach 0
-    shares = {"title": {"text": "goodput"}, "ticksuffix": " %", "automargin": True}
+    shares = {"title": {"text": "time in whole steps"}, "ticksuffix": " %", "automargin": True}
     shares["range"] = [max(0.0, 100 - 1.3 * (100 - lowest)), 100]
     return figure(data, 520, xaxis={"title": {"text": "failures a day"}}, yaxis=shares, hovermode="x unified")
 

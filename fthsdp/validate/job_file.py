@@ -23,7 +23,7 @@ from faultinject.records.rows import printable
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 
-from .folders import Figures, figures_of, open_folder
+from .folders import Figures, figures_of, open_folder, with_seen
 from .job import DERIVED, MONTH_HOURS, PlannedJob, Section, Source
 from .quantities import SHARES, amount, full_name, kind_of
 from .record import log_sources, repair_times
@@ -62,6 +62,8 @@ _FROM_ZERO = (
     "maintenance_hours",
     "extra_power",
     "storage_price",
+    "seek_seconds",
+    "duration_seconds",
 )
 
 
@@ -83,7 +85,7 @@ def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] =
     opened = [open_folder(folder) for folder in ([path] if is_folder else []) + list(folders)]
     figures = figures_of(opened, _flat(values))
     try:
-        job = _converted(values, lines, figures)
+        job = with_seen(_converted(values, lines, figures), opened)
     except ConfigError as error:
         raise ConfigError(f"{path}{error}") from None
     return _with_log(job, base) if job.failures.trace else job

@@ -6,6 +6,7 @@ all replicas and the downtime of one; both losses grow with the failure rate.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 
 import msgspec
@@ -13,7 +14,7 @@ import msgspec
 from ftruntime.checkpoints.request_counts import admission_requests, restore_requests, save_requests
 from ftruntime.protocol.config import JobConfig
 
-from ._commit import commit_share, has_commit
+from ._commit import commit_share, computing_days
 from .availability import ROLLBACKS, long_term_losses, maintenance_share, spares_held, spares_needed
 from .capacity import gpu_memory, network
 from .compare import System
@@ -132,7 +133,7 @@ def plan(
 def storage_requests(job: PlannedJob) -> Requests:
     """Count the requests that ``job`` makes if its checkpoints are in an object store."""
     state, ranks, replicas = sizes(job).state, job.ranks_per_replica, job.layout.replicas
-    save = ranks * save_requests(state)
+    save = ranks * save_requests(math.ceil(checkpoint_bytes(job) / ranks))
     start = save + replicas * ranks * admission_requests(replicas)
     return Requests(start, save, ranks * restore_requests(state))
 
@@ -150,14 +151,12 @@ def _storage_tb(job: PlannedJob) -> float:
 
 def _bill(job: PlannedJob, system: System) -> Bill:
     """Return what ``system`` costs. The job's step includes a commit, which a synchronous job has not."""
-    computing_days = job.plan.days * (1 - commit_share(job))
-    needed_days = job.plan.days if has_commit(system) else computing_days
-    days = needed_days / max(system.effective + system.commit, 1e-6)
+    days = computing_days(job) / max(system.effective, 1e-6)
     gpu_hours = 24 * days * _paid_gpus(job)
     storage_cost = 24 * days / MONTH_HOURS * _storage_tb(job) * job.plan.storage_price
     price = job.plan.gpu_hour_price
     cost = None if price is None else gpu_hours * price + storage_cost
-    trained = 24 * computing_days * job.layout.replicas * job.ranks_per_replica
+    trained = 24 * computing_days(job) * job.layout.replicas * job.ranks_per_replica
     return Bill(system.name, days, gpu_hours - trained, cost)
 
 
@@ -204,6 +203,7 @@ def _sizes(job: PlannedJob, lost: Mapping[str, float]) -> Iterator[Size]:
         share = 1 - stalls - lost[AWAY] * own / replicas
         if own == 1:  # it rolls back at each failure, and several replicas only when all are down
             share += long_term_losses(job).get(ROLLBACKS, 0.0) - long_term_losses(other).get(ROLLBACKS, 0.0)
+            share += commit_share(job) - commit_share(other)
         fits = memory.ok and network(other).ok
         yield Size(replicas, gpus // replicas, max(0.0, share), 1 / replicas, memory.used, fits)
 

@@ -16,14 +16,15 @@ from ftruntime.protocol.errors import ConfigError
 from . import figures
 from .answer import LONGEST_STALL, Answer, median_of
 from .emulated import away_seconds
+from .first_screen import decision, headline
 from .history import History
 from .job import PlannedJob
 from .labels import label
 from .lanes import Lanes
-from .record import duration_text, rate_text
+from .record import duration_text
 from .seed import SeedResult
 from .spread import percent_format
-from .terminal import basis, decision, headline
+from .terminal import basis
 
 
 class Tile(NamedTuple):
@@ -50,9 +51,9 @@ def run_to_draw(runs: Sequence[SeedResult], seeds: int) -> tuple[History | None,
     if number is None:
         number = next((number for number, run in enumerate(runs) if _has_failure(run.history)), 0)
     which = (
-        f"This is run {number + 1} of {seeds}, at the job's own rate of failures."
-        if number < seeds
-        else "No replica failed at the job's own rate of failures, so this run had failures forced on it."
+        f"This is run {number + 1} of {seeds}{', begun just before a failure' * runs[number].is_early}."
+        if number < min(seeds, len(runs))
+        else "No replica went down in the runs of the seeds, so this run had failures forced on it."
     )
     return (runs[number].history, runs[number].lanes, which) if runs else (None, Lanes(), "")
 
@@ -70,7 +71,7 @@ def page(found: Answer, history: History | None, lanes: Lanes, command: str, whi
         _charts(found, history, lanes),
         job,
         a=found,
-        title=job.name or f"{job.cluster.gpus:,} GPUs",
+        title=job.name or f"Forecast for {job.cluster.gpus:,} GPUs",
         sentence=headline(found),
         basis=basis(found),
         decision=decision(found, date.today()),
@@ -174,7 +175,7 @@ def _tiles(found: Answer) -> list[Tile]:
     return [
         Tile(f"{mean:{form}}", f"goodput; 95% CI {low:{form}} to {high:{form}}", "effective.mean"),
         Tile(f"{longest:,.0f} s", "longest stall"),
-        Tile(f"{rate_text(86_400 / found.gap_seconds)} a day", "failures"),
+        Tile(duration_text(found.gap_seconds), "between failures"),
         *([returns] if found.catch_ups else []),
         gib,
     ]

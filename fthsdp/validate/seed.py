@@ -23,7 +23,7 @@ from ftruntime.protocol.errors import ConfigError
 
 from ._failure_kinds import CALM_STEPS, LATE, StruckJob, kinds_drawn
 from ._skips import Skips, recovery_seconds
-from .emulated import as_emulated, settings_of, steps_of
+from .emulated import as_emulated, early_seconds, settings_of, steps_of
 from .history import TRAINING, History, Watcher
 from .job import PlannedJob
 from .lanes import Lanes, lanes
@@ -41,6 +41,7 @@ def stalled_share(lost: Mapping[str, float]) -> float:
 
 class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one seed. ``effective`` and ``lost`` are shares of its virtual time, and add up to 1.
+    ``effective`` counts whole steps, with their commits.
 
     lost:       the share lost to each phase of a stall (emulator/README.md), and to absent replicas
     checked:    invariant -> [times checked, times violated]
@@ -49,6 +50,7 @@ class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
     skipped_seconds:  the part of ``seconds`` that was not emulated (``_skips.py``)
     kinds:            the kinds of failure that the seed drew (``_failure_kinds.py``)
     pending_seconds:  the most that the failure of a ``StruckJob`` would still cost after the run's end
+    is_early:         whether its failures were brought forward, so that they need not be likely
     """
 
     seed: int
@@ -67,6 +69,7 @@ class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
     skipped_seconds: float = 0.0
     kinds: list[str] = []
     pending_seconds: float = 0.0
+    is_early: bool = False
 
     @property
     def longest_stall_seconds(self) -> float:
@@ -132,6 +135,7 @@ def _run_skipping(job: PlannedJob, seed: int, path: Path, progress: Progress) ->
         lanes=replace(found.lanes, at=skips.in_job(found.lanes.at)),
         skipped_seconds=found.history.seconds - ran.history.seconds,
         kinds=kinds_drawn(job, seed),
+        is_early=early_seconds(job, seed) > 0,
     )
 
 

@@ -27,8 +27,7 @@ from ftruntime.rank_memory import (
 
 from .job import GIB, PlannedJob, changed
 
-# The bytes of a gradient value, by the precision that the model computes in.
-VALUE_BYTES = {"bf16": GRADIENT_VALUE_BYTES, "fp32": GRADIENT_VALUE_BYTES}
+HELD_ONCE = 0.55  # With more parts for each rank, uneven shards explain the rest, and no second copy.
 WEIGHT_BYTES = 4
 OPTIMIZER_BYTES = {"adamw": 12, "sgd": 8}  # A float32 weight takes 4 bytes, and so does each moment.
 # GB a second for each GPU of the job, from 523 checkpoints on 504 B200s (arXiv 2605.09370).
@@ -52,12 +51,26 @@ def state_bytes_per_parameter(job: PlannedJob) -> float:
     return job.model.state_bytes or OPTIMIZER_BYTES[job.model.optimizer]
 
 
+def _parts(job: PlannedJob) -> tuple[float, float]:
+    """Return into how many parts a replica divides the state, and the gradients of all parameters.
+
+    In a replica of another size than was seen, a model that was held once is sharded over all ranks. One of
+    which there were several copies, as without FSDP, is sharded no further.
+    """
+    ranks, seen = job.ranks_per_replica, job.seen.sharding
+    if seen is None:
+        return ranks, ranks
+    is_held_once = seen.state_parts > max(1, HELD_ONCE * seen.ranks)
+    factor = ranks / seen.ranks if is_held_once else min(1, ranks / seen.state_parts)
+    return max(1, factor * seen.state_parts), max(1, factor * seen.gradient_parts)
+
+
 def sizes(job: PlannedJob) -> Sizes:
-    """Return one GPU's memory needs, with the model sharded evenly over the GPUs of its replica."""
-    parameters = job.model.parameters / job.ranks_per_replica
-    gradients = math.ceil(parameters * VALUE_BYTES[job.model.precision])
+    """Return the memory needs of a replica's fullest GPU."""
+    state_parts, gradient_parts = _parts(job)
+    gradients = math.ceil(job.model.parameters / gradient_parts * GRADIENT_VALUE_BYTES)
     return Sizes(
-        state=math.ceil(parameters * state_bytes_per_parameter(job)),
+        state=math.ceil(job.model.parameters / state_parts * state_bytes_per_parameter(job)),
         gradients=gradients,
         activations=int(job.model.activations_gib * GIB),
         slots=slot_bytes(job.runtime.slots, chunk_bytes(job, gradients)),
@@ -73,12 +86,14 @@ def chunk_bytes(job: PlannedJob, gradient_bytes: int) -> int:
 
 
 def gpu_bytes(job: PlannedJob) -> int:
-    """Return the peak memory of a GPU."""
+    """Return the peak memory of a GPU. Only that from a dry run includes the CUDA context and NCCL."""
     s = sizes(job)
     if job.shrinks:  # a shrunk replica joins with its reduced gradients beside its activations
-        return s.state + s.slots + s.activations + 2 * s.gradients
-    has_sums = job.layout.replicas > 1  # or else its gradients are their own sums
-    return s.state + (s.slots if has_sums else 0) + step_bytes(s.gradients, s.activations, has_sums)
+        step = s.slots + s.activations + 2 * s.gradients
+    else:
+        has_sums = job.layout.replicas > 1  # or else its gradients are their own sums
+        step = (s.slots if has_sums else 0) + step_bytes(s.gradients, s.activations, has_sums)
+    return s.state + step + (job.seen.gpu_bytes or 0)
 
 
 def host_bytes(job: PlannedJob) -> int:
@@ -89,12 +104,18 @@ def host_bytes(job: PlannedJob) -> int:
     donor = most_state_copies(job.layout.replicas) * s.state + retained
     behind = min(held_steps(job), most_held_steps(job) + 1) if job.layout.replicas > 1 else 0
     catcher = s.state + behind * s.gradients
-    return min(job.cluster.gpus_per_host, job.cluster.gpus) * max(donor, catcher)
+    return min(job.cluster.gpus_per_host, job.cluster.gpus) * max(donor, catcher) + (job.seen.host_bytes or 0)
+
+
+def usual_host_bytes(job: PlannedJob) -> int:
+    """Return a host's memory as a dry run counts it, with one save and one recovery at a time."""
+    copies_bytes = min(job.layout.replicas, 2) * sizes(job).state
+    return min(job.cluster.gpus_per_host, job.ranks_per_replica) * copies_bytes + (job.seen.host_bytes or 0)
 
 
 def checkpoint_bytes(job: PlannedJob) -> int:
-    """Return the size of a checkpoint, which is the state of one replica."""
-    return sizes(job).state * job.ranks_per_replica
+    """Return the size of a checkpoint, which is the model's state once."""
+    return math.ceil(job.model.parameters * state_bytes_per_parameter(job))
 
 
 def write_gbytes(job: PlannedJob) -> float:
@@ -107,7 +128,9 @@ def storage_seconds(job: PlannedJob) -> float:
 
 
 def read_seconds(job: PlannedJob) -> float:
-    return checkpoint_bytes(job) / ((job.checkpoints.storage_gbytes or READ_GBYTES * job.cluster.gpus) * 1e9)
+    """Return how long a replica reads a checkpoint. Ranks with the same state each read it."""
+    read_bytes = sizes(job).state * job.ranks_per_replica
+    return read_bytes / ((job.checkpoints.storage_gbytes or READ_GBYTES * job.cluster.gpus) * 1e9)
 
 
 def initial_weights_seconds(job: PlannedJob) -> float:
@@ -217,7 +240,7 @@ def network_of(job: PlannedJob) -> NetworkConfig:
     """Describe the job's network as the emulator does."""
     cluster = job.cluster
     return NetworkConfig(
-        buildings=min(cluster.buildings, job.layout.replicas),
+        buildings=min(job.buildings, job.layout.replicas),
         ranks_per_host=cluster.gpus_per_host,
         hosts_per_rack=cluster.hosts_per_rack,
         racks_per_zone=cluster.racks_per_zone,

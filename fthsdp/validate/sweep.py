@@ -22,8 +22,18 @@ from .seed import SeedResult
 from .validate import answer_of, tasks_of
 
 MOST_POINTS = 10_000
-SECTIONS = ("cluster", "model", "layout", "runtime", "failures", "checkpoints", "accept")
-SCHEMA = 1
+SECTIONS = (
+    "cluster",
+    "model",
+    "layout",
+    "data",
+    "evaluation",
+    "runtime",
+    "failures",
+    "checkpoints",
+    "accept",
+)
+SCHEMA = 2  # as that of its answers
 
 Axis = tuple[str, tuple[Any, ...]]  # (place, values), as ("layout.replicas", (4, 8, 12))
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 from ._sooner import LONGEST_DAYS
 from .compare import OURS, SYNCHRONOUS
 from .figures import Figure, figure
+from .first_screen import DOES_NOT_PAY
 from .report import rendered
 from .sweep import Point, Swept
-from .terminal import DOES_NOT_PAY
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -87,7 +87,8 @@ def _sooner_lines(swept: Swept) -> list[str]:
         if point.answer.sooner and (swept.best == {} or _is_best(swept, point)):
             values = zip(swept.axes, point.values, strict=True)
             settings = ", ".join(f"{said(value)} {_short(name)}" for name, value in values)
-            lines.append(f"{DOES_NOT_PAY} with {settings}: {point.answer.sooner.text}")
+            found = point.answer.sooner
+            lines.append(f"{DOES_NOT_PAY} with {settings}: {found.text} {found.remedy}")
     return lines
 
 

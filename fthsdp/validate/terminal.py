@@ -5,19 +5,18 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Iterable
-from datetime import date, timedelta
+from datetime import date
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TextIO
 
 from emulator.results.summary import clock
 from faultinject.records.rows import printable
 
-from ._sooner import LONGEST_DAYS
-from .answer import Answer, applies
+from .answer import Answer
 from .capacity import Check
+from .first_screen import decision, headline
 from .labels import label
 from .plan import Plan
-from .spread import percent_format
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -31,8 +30,6 @@ SHORTEN = (
     "or --seeds, or check model.step and failures.mtbf: those of a small trial job make many steps."
 )
 NO_GPU = "No GPU has run fthsdp yet."
-MAIN_ASSUMPTIONS = 8  # This many stand in the first lines.
-DOES_NOT_PAY = "Does not pay"
 
 
 class ProgressBar:
@@ -102,11 +99,8 @@ def show(found: Answer, console: Console) -> None:
     """Print the answer: the verdict first, then what it rests on."""
     verdict = "[bold green]GO[/]" if found.go else "[bold red]NO-GO[/]"
     console.print(f"{verdict}  {headline(found)}", soft_wrap=True)
-    for reason in found.reasons:
-        console.print(f"  Failed check, {reason}", soft_wrap=True, markup=False)
     for name, text in decision(found, date.today()):
-        if name != "Assumptions":  # their table follows
-            console.print(f"  {name}: {text}", soft_wrap=True, markup=False)
+        console.print(f"  {name}: {text}", soft_wrap=True, markup=False)
     for line in (_examined(found), *found.bursts):
         console.print(f"  {line}", soft_wrap=True, markup=False)
     console.print()
@@ -118,73 +112,6 @@ def show(found: Answer, console: Console) -> None:
         console.print(_worse(found.plan))
         for line in questions(found):
             console.print(line, soft_wrap=True, markup=False)
-
-
-def headline(found: Answer) -> str:
-    """Return the opening sentence of the validation report."""
-    job = found.job
-    what = f"{job.cluster.gpus:,} GPUs, {job.layout.replicas} replicas of {job.ranks_per_replica:,}"
-    what += f", min_replicas {job.min_replicas}"
-    if job.layout.replicas == 1:
-        what = f"{job.cluster.gpus:,} GPUs, one replica of {job.ranks_per_replica:,}"
-    if found.effective is None:
-        return f"{what}: nothing was emulated, since the job does not fit its machines or their failures"
-    share, least = found.effective, job.accept.effective_training_time
-    form = percent_format(share, least)
-    trains = f"goodput {share.mean:{form}} (95% CI {share.low:{form}} to {share.high:{form}})"
-    if not found.go and share.low < least <= share.high:
-        return f"{what}: the sample is too small to tell whether {least:{form}} is reached; {trains}"
-    return f"{what}: {trains}"
-
-
-def decision(found: Answer, today: date) -> list[tuple[str, str]]:
-    """Return (label, text) for each fact behind a decision: threshold, days, cost, assumptions and date."""
-    accept = found.job.accept
-    limits = [f"goodput of at least {accept.effective_training_time:.1%}"]
-    if applies(found.job, "longest_stall_seconds"):
-        limits.append(f"no stall over {accept.longest_stall_seconds:,g} s")
-    if applies(found.job, "lost_steps"):
-        limits.append(f"at most {accept.lost_steps:,} lost steps" if accept.lost_steps else "no lost step")
-    main = (f"{a.name} {a.value} ({label(a.source.kind)})" for a in found.assumptions[:MAIN_ASSUMPTIONS])
-    return [
-        *([(DOES_NOT_PAY, found.sooner.text)] if found.sooner else []),
-        ("Threshold", ", ".join(limits)),
-        ("Days", _days_text(found)),
-        ("Cost", _cost_text(found)),
-        *([("More replicas", found.more_replicas)] if found.more_replicas else []),
-        ("Assumptions", ", ".join(main)),
-        ("Date", f"{today}, by fthsdp {found.version}"),
-    ]
-
-
-def _days_text(found: Answer) -> str:
-    if found.plan is None or found.effective is None:
-        return "not computed, because the job does not fit"
-    days = found.plan.bills[-1].days
-    if days > LONGEST_DAYS:
-        return "the job would never finish"
-    start = found.job.plan.start
-    dates = f", from {start} to {start + timedelta(days=days)}" if start and start.year < 9000 else ""
-    most = found.plan.days / max(found.effective.low, 1e-6)
-    bound = f" (95% CI: at most {most:,.1f} days)" if most <= LONGEST_DAYS else ""
-    return f"{days:,.1f} days{bound} for what takes {found.plan.days:g} days without failures{dates}"
-
-
-def _cost_text(found: Answer) -> str:
-    plan = found.plan
-    if plan is None:
-        return "not computed, because the job does not fit"
-    bill = plan.bills[-1]
-    prices = found.job.plan
-    gpus = f"{24 * bill.days * plan.paid_gpus:,.0f} GPU-hours ({plan.paid_gpus:,} GPUs with spares)"
-    storage = f"{plan.storage_tb:,.1f} TB of checkpoints" if plan.storage_tb else "no checkpoints"
-    if bill.cost is None:
-        return f"{gpus} and {storage}; set plan.gpu_hour_price to get a price"
-    if plan.storage_tb:
-        price = prices.storage_price
-        storage += f" at {price:g} per TB and month" if price else " without a price"
-    gpus += f" at {prices.gpu_hour_price:g} per GPU-hour"
-    return f"{bill.cost:,.0f} in your currency for {gpus}, and {storage}"
 
 
 def basis(found: Answer) -> str:
@@ -271,11 +198,9 @@ def _checks(checks: Iterable[Check]) -> Table:
 
 def _systems(found: Answer) -> Table:
     table = _table("compared with other systems, under the same failures")
-    table.caption = "Goodput counts whole steps: training and commit.\n"
-    table.caption_justify = "left"
     table.pad_edge = False  # or it needs more than 80 columns
     table.add_column("system")
-    for name in ("training", "commit", "stalled", "replica down"):
+    for name in ("goodput", "commit", "stalled", "replica down"):
         table.add_column(name, justify="right")
     for each in found.systems:
         shares = (each.effective, each.commit, each.stalled, each.away)

@@ -8,9 +8,10 @@ from pathlib import Path
 import msgspec
 
 from ._failure_kinds import failure_kinds, struck_jobs
+from ._skips import recovery_seconds
 from .answer import Answer, answer
 from .capacity import Check
-from .emulated import away_seconds, mtbf_seconds, settings_of
+from .emulated import away_seconds, early_seconds, mtbf_seconds, settings_of
 from .job import PlannedJob, changed
 from .runs import OnProgress, ResultCache, Task, carry_out
 from .seed import SeedResult
@@ -49,6 +50,15 @@ def burst_job(job: PlannedJob, burst: Burst) -> PlannedJob:
     return msgspec.structs.replace(around, burst_at=begin_s - margin_s)
 
 
+def _seed_job(job: PlannedJob, seed: int) -> PlannedJob:
+    """Return the job of a seed's run. If a job that shrinks meets its failure early, the run ends after the
+    recovery: the loss until the repair is then calculated, and its steps could not all be skipped."""
+    if not (job.shrinks and early_seconds(job, seed)):
+        return job
+    seconds = 3 * (recovery_seconds(job, ()) + BURST_MARGIN_STEPS * job.model.step_seconds)
+    return changed(job, "run.hours", min(job.run.hours, seconds / 3600))
+
+
 def tasks_of(job: PlannedJob, out: Path | None) -> list[Task]:
     """Return the emulations to run: a stress test, and one for each seed, kind of failure and worst burst.
 
@@ -57,7 +67,7 @@ def tasks_of(job: PlannedJob, out: Path | None) -> list[Task]:
     keep = None if out is None else out / FIRST
     return [
         Task(drill_of(job), 0),
-        *(Task(job, seed, None if seed else keep) for seed in range(job.run.seeds)),
+        *(Task(_seed_job(job, seed), seed, None if seed else keep) for seed in range(job.run.seeds)),
         *(Task(struck, 0) for struck in struck_jobs(job)),
         *(Task(burst_job(job, burst), 0) for burst in survey(job).worst),
     ]

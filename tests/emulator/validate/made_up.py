@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from fthsdp.validate.answer import answer
+from fthsdp.validate.capacity import capacity
+from fthsdp.validate.emulated import away_seconds, mtbf_seconds
 from fthsdp.validate.history import DOWN, TRAINING, History, Span, Stall, Strike
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.lanes import Lanes, Slice
@@ -30,3 +33,17 @@ def run(seed=0, effective=0.95, stall=30.0, **other):
 
 
 GOOD = [run(0, 0.950), run(1, 0.951), run(2, 0.949)]
+
+
+def run_of(job):
+    """A run in which each failure takes one replica away for a restart, and stalls all for 10 s."""
+    gap, replicas = mtbf_seconds(job), job.layout.replicas
+    lost = dict.fromkeys(GOOD[0].lost, 0.0) | {"detect": 10 / gap, AWAY: away_seconds(job) / replicas / gap}
+    seconds = 80 * gap
+    strikes = [Strike(gap * number, number % replicas, "software") for number in range(80)]
+    history = History(seconds, replicas, [], strikes, [], [])
+    return run(effective=1 - sum(lost.values()), lost=lost, seconds=seconds, history=history)
+
+
+def judged(job):
+    return answer(job, capacity(job), [run_of(job)], run_of(job))

@@ -13,13 +13,12 @@ from fthsdp.validate.answer import answer
 from fthsdp.validate.capacity import capacity
 from fthsdp.validate.compare import parts, systems
 from fthsdp.validate.emulated import away_seconds
-from fthsdp.validate.history import History
+from fthsdp.validate.first_screen import headline
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.spread import Spread, each_costs, share_left
-from fthsdp.validate.terminal import headline
 
-from .made_up import DAY, GOOD, PAPER, ROOT, run
+from .made_up import GOOD, PAPER, ROOT, run
 
 
 def _answer(*runs, job=PAPER, drill=None):
@@ -29,7 +28,7 @@ def _answer(*runs, job=PAPER, drill=None):
 def test_a_good_job_is_a_go():
     found = _answer(*GOOD)
     assert found.go and not found.reasons
-    assert found.effective.mean == pytest.approx(0.95) and found.effective.low > 0.94
+    assert found.effective.mean == pytest.approx(0.95 * (1 - 0.03108 / 20)) and found.effective.low > 0.94
     assert sum(found.lost.values()) + found.effective.mean == pytest.approx(1)
 
 
@@ -37,7 +36,7 @@ def test_a_good_job_is_a_go():
 @pytest.mark.parametrize(
     "runs, drill, reason",
     [
-        ([run(0, 0.90), run(1, 0.91)], None, "goodput: 90.5%"),
+        ([run(0, 0.90), run(1, 0.91)], None, "goodput: 90.4%"),
         ([run(0, 0.92), run(1, 0.97)], None, "set run.seeds to 8"),
         ([*GOOD, run(3, stall=200.0)], None, "longest stall: training paused for at most 200 s"),
         ([*GOOD, run(3, rolled_back=2)], None, "lost steps: 2 committed steps"),
@@ -142,14 +141,6 @@ def test_the_confidence_interval_contains_the_true_value():
 def test_the_effective_training_time_stays_between_zero_and_one():
     found = share_left(Spread(50.0, -1.0, 120.0), 100.0)
     assert (found.low, found.mean, found.high) == (0, 0.5, 1)
-
-
-def test_without_emulated_failures_each_is_assumed_to_cost_a_restart():
-    quiet = History(DAY, 12, [], [], [], [])
-    found = _answer(run(effective=0.999, history=quiet), run(1, effective=0.999, history=quiet))
-    assert 0 < found.effective.low < found.effective.mean < 1
-    assert sum(found.lost.values()) == pytest.approx(1 - found.effective.mean)
-    assert "no failure struck in 48 emulated hours" in found.acceptance[0].why
 
 
 def test_an_answer_can_be_read_back():

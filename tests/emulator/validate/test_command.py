@@ -141,7 +141,7 @@ def test_a_job_that_cannot_work_is_a_no_go_at_once(tmp_path, capsys, change, rea
     (tmp_path / "job.yaml").write_text(JOB.replace(*change))
     status, out, err = _fthsdp(capsys, "validate", tmp_path / "job.yaml", "--out", tmp_path / "out")
     assert status == 1 and out.startswith("NO-GO") and reason in out and not err
-    assert "What speaks against it" in (tmp_path / "out/report.html").read_text()
+    assert reason in (tmp_path / "out/report.html").read_text().partition("</section>")[0]
 
 
 @pytest.mark.parametrize(

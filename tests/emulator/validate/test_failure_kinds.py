@@ -1,4 +1,4 @@
-"""No requirement passes only because the seeds have drawn no failure, and none fails for an unlikely one."""
+"""No requirement passes because the seeds have drawn few failures, and none fails for an unlikely one."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def job(tmp_path):
 def judged(job):
     """Return the answer and its checks by name. The first seed takes the place of the long drill."""
     results = [run_seed(*task) for task in tasks_of(job, None)[1:]]
-    assert job.recorded or job.run.hours > 1 or not results[0].history.strikes
+    assert job.recorded or job.run.hours > 1 or results[0].is_early
     found = answer_of(job, capacity(job), [results[0], *results])
     return found, {check.name: check for check in found.acceptance}
 
@@ -80,10 +80,14 @@ def test_a_log_that_is_too_short_to_show_an_outage_gets_a_warning(job):
     [
         ("failures.restart=5s",),
         ("layout.min_replicas=2",),
-        ("runtime.on_gpu_loss=shrink", "layout.spare_hosts=0"),
+        (
+            "runtime.on_gpu_loss=shrink",
+            "layout.spare_hosts=0",
+            "runtime.batch=elastic",
+        ),  # or no step is skipped
     ],
 )
-def test_a_goodput_that_many_failures_refute_does_not_pass_with_none(job, keys):
+def test_a_goodput_that_many_failures_refute_does_not_pass_with_two(job, keys):
     many, _ = judged(job(*keys, "run.hours=3000"))
     found, checks = judged(job(*keys, "run.seeds=2", f"accept.effective_training_time={many.effective.mean}"))
     assert many.seeds[0][2] > 10 and found.effective.low > 0.99
@@ -99,7 +103,22 @@ def test_safety_is_checked_under_each_kind_and_through_a_whole_recovery(job):
     calm = run_seed(planned, 0)
     found = answer_of(planned, capacity(planned), [calm, calm, *struck])
     assert found.reasons == ["safety: after a hang: fencing: violated"]
-    assert "0 emulated failures in 0.1 hours" in basis(found)
+    assert "1 emulated failure in 0.1 hours" in basis(found)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["layout.replicas=2", "layout.replicas=1", "run.hours=0.001"])
+def test_each_seed_meets_a_failure_however_rare_they_are(job, key):
+    rare = job("failures.mtbf=1000 days", key)
+    assert all(len(run_seed(rare, seed).history.strikes) == 1 for seed in range(3))
+
+
+@pytest.mark.slow
+def test_failures_that_were_brought_forward_give_the_goodput_of_those_that_were_awaited(job):
+    early, awaited = (judged(job("run.seeds=12", f"run.hours={hours}"))[0].effective for hours in (0.3, 300))
+    assert early.low < awaited.mean < early.high and 1 - early.mean == pytest.approx(
+        1 - awaited.mean, rel=0.05
+    )
 
 
 @pytest.mark.slow

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+from datetime import date
+
 import msgspec
 import pytest
+from pytest import approx
 
 from emulator.config.settings import RunSettings
 from emulator.emulation import Emulation
-from emulator.rehearsal.planning import FILE, Planning
+from emulator.rehearsal.planning import FILE, Caveat, ModelSize, Pause, Planning, Seeking
 from faultinject import Schedule
 from faultinject.vocabulary import Crash, Drain
 from fthsdp.selftest.fuzz.run import Names
-from fthsdp.validate.job import GIB
-from fthsdp.validate.job_file import read_job
+from fthsdp.validate.answer import refused
+from fthsdp.validate.capacity import capacity
+from fthsdp.validate.first_screen import decision
+from fthsdp.validate.job import GIB, Data, Evaluation
+from fthsdp.validate.job_file import parse_job, read_job
 from fthsdp.validate.real_run import MeasuredRun, measure_log
-from fthsdp.validate.sizes import gpu_bytes, sizes
-from ftruntime.protocol.config import JobConfig, Timeouts
+from fthsdp.validate.sizes import checkpoint_bytes, gpu_bytes, sizes
+from ftruntime.protocol.config import Ftar, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError
 
 STEP = "model.step=12s"
@@ -27,14 +33,15 @@ PLANNING = Planning(
     state_bytes=3 * GIB,
     gradient_bytes=GIB,
     timeout_factor=2.0,
+    model=ModelSize(16 * GIB, 16 * GIB, 192 * GIB),
 )
 
 
-def _folder(path, planning=None):
+def _folder(path, planning=None, **settings):
     (path / "journals").mkdir(parents=True)
     factor = planning.timeout_factor if planning else 1
     timeouts = Timeouts(*(factor * seconds for seconds in msgspec.structs.astuple(Timeouts())))
-    config = JobConfig(replicas=2, ranks_per_replica=64, microbatch=8, timeouts=timeouts)
+    config = JobConfig(replicas=2, ranks_per_replica=64, microbatch=8, timeouts=timeouts, **settings)
     (path / "journals/job.json").write_bytes(msgspec.json.encode(config))
     if planning:
         (path / FILE).write_bytes(msgspec.json.encode(planning))
@@ -49,6 +56,99 @@ def test_a_rehearsal_gives_layout_and_memory(tmp_path):
     assert job.runtime.timeouts["round"] == Timeouts().round
     keys = ("model.parameters", "model.activations_gib", "model.step_seconds", "failures.repair_hours")
     assert [job.source_of(key).kind for key in keys] == ["measured", "predicted", "typed", "default"]
+
+
+def _laid_out(parts, trained=1.0, **more):
+    """The planning of 1,024M parameters with AdamW, which 64 ranks hold in so many ``parts``."""
+    state = int(1024e6 * (4 + 8 * trained))
+    model = ModelSize(1_024_000_000, int(1024e6 * trained), state)
+    shares = {"state_bytes": state // parts, "gradient_bytes": int(4 * 1024e6 * trained) // parts}
+    return msgspec.structs.replace(PLANNING, model=model, step_seconds=2.0, **shares, **more)
+
+
+@pytest.mark.parametrize("trained", [1.0, 0.01])
+@pytest.mark.parametrize("parts, twice_as_large, small", [(1, 1, 1), (8, 8, 4), (32, 32, 4), (64, 128, 4)])
+def test_a_model_counts_once_and_keeps_its_sharding(tmp_path, trained, parts, twice_as_large, small):
+    planning = _laid_out(parts, trained)
+    job = read_job(_folder(tmp_path, planning))
+    assert (job.model.parameters, checkpoint_bytes(job)) == (1024e6, approx(planning.model.state_bytes))
+    assert sizes(job)[:2] == approx((planning.state_bytes, planning.gradient_bytes))
+    for ranks, others in ((128, twice_as_large), (4, small)):
+        other = read_job(tmp_path, settings=[STEP, f"layout.ranks_per_replica={ranks}"])
+        assert sizes(other).state == approx(planning.model.state_bytes / others)
+    assert sizes(read_job(tmp_path, settings=["model.parameters=2048M"])).state == approx(
+        2 * sizes(job).state
+    )
+
+
+def test_the_memory_is_that_of_the_dry_run_and_fits_if_that_did(tmp_path):
+    memory = {"needed_bytes": 79 * GIB, "host_needed_bytes": 500 * GIB, "host_memory_bytes": 512 * GIB}
+    job = read_job(_folder(tmp_path, _laid_out(8, **memory)))
+    assert [(check.used, check.limit, check.ok) for check in capacity(job)[:2]] == [
+        (79, 80, True), (500, 512, True)
+    ]  # fmt: skip
+    assert not capacity(read_job(tmp_path, settings=["accept.memory_share=95%"]))[0].ok
+    assert capacity(read_job(tmp_path, settings=["model.step=1s"]))[1].used == 500
+    assert not capacity(read_job(tmp_path, settings=["layout.replicas=4"]))[1].ok  # more may recover at once
+
+
+def test_a_leak_is_judged_by_the_planned_steps(tmp_path):
+    _folder(tmp_path, _laid_out(8, needed_bytes=30 * GIB, growth_bytes=GIB // 1024, steps=40_000))
+    assert capacity(read_job(tmp_path))[0].ok
+    check = capacity(read_job(tmp_path, settings=["plan.days=2"]))[0]
+    assert not check.ok and "step 51,200 of 86,400" in check.why
+
+
+@pytest.mark.parametrize("steps, days", [(None, 30), (4, 30), (43_200, 1), (10**9, 30)])
+def test_the_job_lasts_as_long_as_a_script_that_was_not_shortened(tmp_path, steps, days):
+    assert read_job(_folder(tmp_path, _laid_out(1, steps=steps))).plan.days == days
+
+
+def test_only_a_real_run_says_how_often_the_job_saves(tmp_path, monkeypatch):
+    monkeypatch.setattr("fthsdp.validate.folders.measure_run", lambda folder: MeasuredRun(9, 9, 2, 0, 0, 0))
+    dry = read_job(_folder(tmp_path / "dry", _laid_out(1), checkpoint_every=2))
+    assert (dry.runtime.checkpoint_every, dry.source_of("runtime.checkpoint_every").kind) == (300, "default")
+    for number, (saves, every) in enumerate([({"checkpoint_every": 2}, 2), ({"save_minutes": 1.0}, 30)]):
+        assert read_job(_folder(tmp_path / str(number), **saves)).runtime.checkpoint_every == every
+
+
+@pytest.mark.parametrize("parts, state_bytes", [(1, 12), (1, 8), (8, 12), (64, 12), (64, 8)])
+def test_a_real_runs_checkpoint_shows_its_sharding(tmp_path, monkeypatch, parts, state_bytes):
+    monkeypatch.setattr("fthsdp.validate.folders._checkpoint_bytes", lambda path: 1000 * parts * state_bytes)
+    monkeypatch.setattr("fthsdp.validate.folders.measure_run", lambda folder: MeasuredRun(9, 9, 2, 0, 0, 0))
+    job = read_job(_folder(tmp_path, ftar=Ftar(buckets=(4000,))))
+    assert (job.model.parameters, sizes(job).state, job.seen.warnings) == (
+        1000 * parts,
+        1000 * state_bytes,
+        (),
+    )
+
+
+def test_a_dry_run_that_has_not_counted_the_parameters_says_so_until_they_are_given(tmp_path):
+    job = read_job(_folder(tmp_path, msgspec.structs.replace(PLANNING, model=None)), settings=[STEP])
+    assert job.source_of("model.parameters").kind == "predicted" and "sharded" in job.seen.warnings[0]
+    job = read_job(tmp_path, settings=[STEP, f"model.parameters={GIB // 4}"])
+    assert (sizes(job).state, checkpoint_bytes(job), job.seen.warnings) == (3 * GIB, 3 * GIB, ())
+
+
+def test_a_dry_run_gives_its_seek_its_pauses_and_its_warnings(tmp_path):
+    warnings = [Caveat("shapes", "shapes vary"), Caveat("guessed_step", "mostly a guess")]
+    seen = {"stream": Seeking(0.5, 900), "pauses": [Pause(100, 3.0), Pause(500, 60.0)], "warnings": warnings}
+    job = read_job(_folder(tmp_path, _laid_out(1, **seen)))
+    assert (job.data, job.evaluation) == (
+        Data(seek_seconds=0.5, epoch_steps=900), Evaluation(duration_seconds=75, every_steps=500)
+    )  # fmt: skip
+    shown = [text for name, text in decision(refused(job, []), date.today()) if name == "Warning"]
+    assert shown == ["shapes vary", "mostly a guess"]
+    assert read_job(tmp_path, settings=[STEP]).seen.warnings == ("shapes vary",)
+
+
+@pytest.mark.parametrize(
+    "gpus, replicas, buildings", [(2048, 2, 1), (24_576, 12, 1), (98_304, 12, 4), (65_536, 2, 2)]
+)
+def test_a_job_has_as_few_buildings_as_hold_it(gpus, replicas, buildings):
+    text = f"{{cluster: {{gpus: {gpus}}}, model: {{parameters: 1B}}, layout: {{replicas: {replicas}}}}}"
+    assert parse_job(text).shape.buildings_used == buildings
 
 
 def test_a_predicted_step_is_used_only_for_replicas_of_the_rehearsed_size(tmp_path):
@@ -128,7 +228,7 @@ def test_the_pause_between_a_finished_job_and_its_next_launch_is_neither_failure
     [
         ({}, [], "has no step time for replicas of 64 GPUs; type one, as --set model.step=20s"),
         ({"problem": "did not pass"}, [STEP], "did not pass"),
-        ({"format": 2}, [STEP], "format 2 is newer than 1"),
+        ({"format": 3}, [STEP], "format 3 is newer than 2"),
         ({}, [STEP, "replicas=3"], "--set replicas=3 does not fit"),
         ({}, [STEP, "layout.replica=3"], "--set layout.replica=3: layout.replica is no setting"),
         ({}, [STEP, "plan.days=-1"], "with --set: plan.days -1 does not fit"),

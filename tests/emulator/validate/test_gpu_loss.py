@@ -106,7 +106,8 @@ def test_the_verdict_counts_the_throughput_that_shrunk_replicas_lose():
     runs = [run(n, 0.95 - share, lost={**run().lost, SHRUNK: share}) for n, share in enumerate((0.02, 0.04))]
     assert all(check.ok for check in capacity(SHRINKS))
     found = answer(SHRINKS, capacity(SHRINKS), runs, run())
-    assert found.effective.mean == pytest.approx(0.92) and found.lost[SHRUNK] == pytest.approx(0.03)
+    assert found.effective.mean + found.lost["commit"] == pytest.approx(0.92)
+    assert found.lost[SHRUNK] == pytest.approx(0.03)
     assert not found.go and "enough spare hosts" in " ".join(lever.what for lever in found.levers)
 
 

@@ -6,23 +6,15 @@ from datetime import date
 
 import pytest
 
-from fthsdp.validate.answer import answer
-from fthsdp.validate.capacity import capacity
-from fthsdp.validate.history import History
+from fthsdp.validate.first_screen import decision
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.more_replicas import more_replicas
-from fthsdp.validate.terminal import decision
 
-from .made_up import DAY, PAPER, ROOT, run
+from .made_up import PAPER, ROOT, judged
 
 
 def job(*settings):
     return read_job(ROOT / "examples/jobs/one-replica.yaml", settings=settings)
-
-
-def judged(planned):
-    calm = run(effective=1.0, history=History(DAY, 1, [], [], [], []))
-    return answer(planned, capacity(planned), [calm], calm)
 
 
 def test_restarts_and_rollbacks_count_only_as_lost_time():
@@ -31,7 +23,8 @@ def test_restarts_and_rollbacks_count_only_as_lost_time():
     shown = dict(decision(found, date.today()))
     assert "stall" not in shown["Threshold"] and shown["More replicas"] == found.more_replicas
     one, two, *_ = found.plan.sizes
-    assert (one.replicas, two.replicas) == (1, 2) and two.effective > one.effective + found.lost["rollbacks"]
+    assert (one.replicas, two.replicas) == (1, 2) and one.effective == pytest.approx(found.effective.mean)
+    assert two.effective > one.effective + found.lost["rollbacks"] - 0.009 / 10  # and a longer commit
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,8 @@ SHRINKS = ("runtime.on_gpu_loss=shrink", "layout.spare_hosts=0", "failures.repai
 
 @pytest.fixture
 def job(tmp_path):
-    rows = (f"{2000 * n},{n % 8},{('segfault', 'hang', 'reboot')[n % 3]}" for n in range(30))
+    # A failure exactly at a step's end would fall to either side of it by rounding.
+    rows = (f"{2003 * n},{n % 8},{('segfault', 'hang', 'reboot')[n % 3]}" for n in range(30))
     (log := tmp_path / "log.csv").write_text("\n".join(["time,host,cause", *rows]))
     (tmp_path / "job.yaml").write_text(JOB)
     return lambda *keys: read_job(tmp_path / "job.yaml", settings=[key.format(log=log) for key in keys])
@@ -88,4 +89,4 @@ def test_a_recovery_that_outlasts_its_estimate_is_not_cut(job, tmp_path, monkeyp
 def test_the_steps_grow_with_the_failures_and_not_with_the_hours(job, keys, hours):
     planned = job("model.step=2s", f"run.hours={hours}", *keys)
     drawn = list(takewhile(lambda faults: faults[0].at < 3600 * hours, faults_of(planned, 0)))
-    assert bool(drawn) == (hours > 4) and emulated_steps(planned, 0) <= 20 + 300 * len(drawn)
+    assert (len(drawn) > 1) == (hours > 4) and emulated_steps(planned, 0) <= 20 + 300 * len(drawn)

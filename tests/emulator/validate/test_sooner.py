@@ -15,19 +15,15 @@ from fthsdp.validate import report, sweep_report, terminal
 from fthsdp.validate.answer import answer
 from fthsdp.validate.capacity import capacity
 from fthsdp.validate.compare import OURS, PUBLISHED, SYNCHRONOUS
-from fthsdp.validate.emulated import away_seconds, mtbf_seconds
-from fthsdp.validate.history import History, Strike
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.labels import label
 from fthsdp.validate.more_replicas import more_replicas
-from fthsdp.validate.seed import AWAY
 from fthsdp.validate.sweep import Plan
 
-from .made_up import GOOD, PAPER, ROOT, run
+from .made_up import GOOD, PAPER, ROOT, judged, run, run_of
 
 SHORT_STEPS = "{cluster: {gpus: 1024}, model: {parameters: 7.5B, step: 0.9 s}, layout: {replicas: 2}}"
-FAILURES = 80
 
 
 @pytest.fixture(autouse=True)
@@ -39,20 +35,6 @@ def only_what_is_compared(monkeypatch):
 def job_of(folder, text):
     (folder / "job.yaml").write_text(text)
     return read_job(folder / "job.yaml")
-
-
-def run_of(job):
-    """A run in which each failure takes one replica away for a restart, and stalls all for 10 s."""
-    gap, replicas = mtbf_seconds(job), job.layout.replicas
-    lost = dict.fromkeys(GOOD[0].lost, 0.0) | {"detect": 10 / gap, AWAY: away_seconds(job) / replicas / gap}
-    seconds = FAILURES * gap
-    strikes = [Strike(gap * number, number % replicas, "software") for number in range(FAILURES)]
-    history = History(seconds, replicas, [], strikes, [], [])
-    return run(effective=1 - sum(lost.values()), lost=lost, seconds=seconds, history=history)
-
-
-def judged(job):
-    return answer(job, capacity(job), [run_of(job)], run_of(job))
 
 
 def printed(show, found):
@@ -91,7 +73,7 @@ def test_comparison_days_and_gpu_hours_give_one_order_for_drawn_jobs(tmp_path):
         for row in found.systems:
             assert row.effective + row.commit + row.stalled + row.away == pytest.approx(1), text
         plain, *_, ours = found.systems
-        assert ours.effective + ours.commit == pytest.approx(found.effective.mean), text
+        assert ours.effective == pytest.approx(found.effective.mean), text
         assert bool(found.sooner) == (plain.effective > ours.effective), text
 
         shown = printed(terminal.show, found)
@@ -102,13 +84,22 @@ def test_comparison_days_and_gpu_hours_give_one_order_for_drawn_jobs(tmp_path):
     assert all(behind.count(kind) >= 5 for kind in (None, True, False)), "ahead, or behind for either cause"
 
 
+def test_the_commit_counts_against_the_threshold(tmp_path):
+    found = judged(changed(job_of(tmp_path, SHORT_STEPS), "model.step_seconds", 0.29))
+    assert not found.go and found.effective.mean == pytest.approx(1 - 0.03108 / 0.29, abs=0.001)
+    first, *rest = printed(terminal.show, found).splitlines()
+    assert "goodput 89.2%" in first and any("What to do" in line and "accumulation" in line for line in rest)
+
+
 def test_a_go_with_short_steps_says_what_ends_sooner_and_what_to_do(tmp_path):
     found = judged(job_of(tmp_path, SHORT_STEPS))
     plain, *_, ours = found.plan.bills
-    assert found.go and found.effective.mean > 0.999
+    assert found.go and found.effective.mean == pytest.approx(1 - 0.03108 / 0.9, abs=0.001)
     assert (found.sooner.system, found.sooner.days) == (SYNCHRONOUS, ours.days - plain.days)
-    line = printed(terminal.show, found).splitlines()[1]
-    assert f"{24 * found.sooner.days:.3g} h sooner" in line and "fthsdp launch" in line and "CI" not in line
+    shown = printed(terminal.show, found)
+    line = shown.splitlines()[1]
+    assert f"{24 * found.sooner.days:.3g} h sooner" in line and "CI" not in line
+    assert "fthsdp launch" in re.search("What to do: .*", shown)[0]
     page = report.page(found, GOOD[0].history, GOOD[0].lanes, "fthsdp validate")
     assert (
         f"{24 * found.sooner.days:.3g} h sooner" in page.partition('id="decision"')[2].partition("</tr>")[0]

@@ -12,6 +12,7 @@ import pytest
 from faultinject.vocabulary import Crash, GpuBroken, Pause
 from fthsdp.validate.answer import answer
 from fthsdp.validate.availability import (
+    COMMIT,
     MAINTENANCE,
     NO_SPARE,
     outages_in_plan,
@@ -20,8 +21,9 @@ from fthsdp.validate.availability import (
     waiting_share,
 )
 from fthsdp.validate.capacity import capacity, spare_hosts, storage
-from fthsdp.validate.compare import OURS, SYNCHRONOUS, System
+from fthsdp.validate.compare import OURS, SYNCHRONOUS, System, with_commit
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
+from fthsdp.validate.first_screen import decision, headline
 from fthsdp.validate.job import changed
 from fthsdp.validate.job_file import parse_job, read_job
 from fthsdp.validate.lanes import Lanes
@@ -32,7 +34,7 @@ from fthsdp.validate.seed import run_seed
 from fthsdp.validate.sizes import fetch_seconds, host_bytes, network_of
 from fthsdp.validate.spanning import spanning_share
 from fthsdp.validate.survey import survey
-from fthsdp.validate.terminal import basis, decision, headline, questions
+from fthsdp.validate.terminal import basis, questions
 from fthsdp.validate.validate import tasks_of
 from ftruntime.protocol.errors import ConfigError
 
@@ -130,16 +132,16 @@ def test_the_least_spare_hosts_still_cost_time_and_all_are_paid_for():
 
 def test_commits_cost_short_steps_gpu_hours_that_a_synchronous_job_saves():
     job = changed(PRICED, "model.step_seconds", 0.4)
-    plain, ours = (_bill(job, System(name, 1.0, 0.0, 0.0)) for name in (SYNCHRONOUS, OURS))
-    assert ours.days == job.plan.days and 1.05 < ours.days / plain.days < 1.09
+    plain, ours = (_bill(job, with_commit(job, System(name, 1.0, 0.0, 0.0))) for name in (SYNCHRONOUS, OURS))
+    assert ours.days == pytest.approx(job.plan.days) and 1.05 < ours.days / plain.days < 1.09
     assert ours.gpu_hours_lost - plain.gpu_hours_lost == pytest.approx((ours.cost - plain.cost) / 2)
 
 
 @pytest.mark.slow
 def test_maintenance_enters_verdict_days_and_cost():
     found = _answer(changed(PRICED, "plan.maintenance_hours", 146.0))
-    assert not found.go and found.effective.mean == pytest.approx(0.95 * 0.8, abs=0.001)
-    assert found.lost[MAINTENANCE] + found.effective.mean == pytest.approx(0.95)
+    assert not found.go and found.effective.mean + found.lost[COMMIT] == pytest.approx(0.95 * 0.8, abs=0.001)
+    assert found.lost[MAINTENANCE] + found.lost[COMMIT] + found.effective.mean == pytest.approx(0.95)
     for bill, without in zip(found.plan.bills, _answer(PRICED).plan.bills, strict=True):
         assert (bill.days, bill.cost) == pytest.approx((without.days / 0.8, without.cost / 0.8), rel=0.001)
 
@@ -167,12 +169,19 @@ def test_hosts_of_4_gpus_in_racks_of_72(tmp_path):
 
 def test_the_first_lines_have_what_a_decision_needs():
     found = _answer(changed(PRICED, "plan.start", date(2027, 3, 1)))
-    lines = dict(decision(found, date(2027, 1, 2)))
-    assert list(lines) == ["Threshold", "Days", "Cost", "Assumptions", "Date"]
+    rows = decision(found, date(2027, 1, 2))
+    lines = dict(rows)
+    assert [name for name, _ in rows] == [
+        "Days", "Cost", "Chance of losing steps", "A failure on day 20", *["Depends most on"] * 3,
+        "What to do", "Threshold", "Date",
+    ]  # fmt: skip
     assert "94.0%" in lines["Threshold"] and lines["Date"].startswith("2027-01-02")
     assert lines["Days"].startswith("31.6") and lines["Days"].endswith("from 2027-03-01 to 2027-04-01")
-    assert "restart time 10 min (given)" in lines["Assumptions"]
-    assert "repair time 24 h (default)" in lines["Assumptions"]
+    assert rows[4][1].startswith(
+        "time between failures, 18 min (given): if half as long, the job takes 37.9 h"
+    )
+    assert rows[5][1].startswith("restart time, 10 min (given)") and rows[6][1].startswith("commit")
+    assert lines["A failure on day 20"].startswith("costs 54 s of training, or 1,475 GPU-hours")
     assert "min_replicas 6" in headline(found) and basis(found).startswith("No GPU has run fthsdp")
 
 
