@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from ftruntime.train import ConfigError, final_refusals, job_size
-from ftruntime.train.membership.srun import Asker, adopt_ranks, needs_meeting
+from ftruntime.train.membership.srun import adopt_ranks, needs_meeting
 
 from .versions import check_method, needs
 
@@ -139,7 +139,7 @@ def _of_parallelism(trainer: Any) -> Iterator[str]:
         yield 'fsdp_config has version 1, which hides the gradient shards: set {"version": 2}'
     if trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size() > 1:
         yield "parallelism_config or tp_plan splits samples over ranks, which is untested: use FSDP2 alone"
-    adopt_ranks(Asker.SIZE)
+    adopt_ranks()
     ranks = int(os.environ.get("WORLD_SIZE", "1"))
     if accelerator.num_processes != ranks:
         remedy = "have srun start torchrun" if needs_meeting() else "without GPUs, set use_cpu=True"

@@ -10,14 +10,15 @@ from pathlib import Path
 import click
 
 from ftruntime.checkpoints.catalogue import METADATA, RECORDED, BadCheckpoint, damage, files_of, format_of
-from ftruntime.checkpoints.choice import Start, choose
-from ftruntime.checkpoints.inventory import Entry, checkpoints_of, inventory, launch_facts, read_launch
+from ftruntime.checkpoints.inventory import Entry, checkpoints_of, inventory, read_launch
 from ftruntime.checkpoints.jobs import stored_jobs
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import origin_of
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.observe.stderr import plain
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.resume.choice import Start, choose
+from ftruntime.resume.first_checkpoint import launch_facts
 
 EXAMPLES = """\b
 Examples:

@@ -24,10 +24,10 @@ from typing import Final
 from ftruntime.observe import say
 from ftruntime.protocol.config import SETTINGS
 from ftruntime.protocol.description import Program, differing
-from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Head
+from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Checkpoint, Head
 from ftruntime.protocol.ids import Lineage, Step
 from ftruntime.protocol.ledger import exhausted
-from ftruntime.protocol.milestones import name_of
+from ftruntime.protocol.milestones import kept_candidates, name_of
 from ftruntime.protocol.setting import Scope
 
 from ._early_ends import EarlyEnds, _lasting, last_steps_before, recorded_up_to, trains_alike
@@ -38,14 +38,17 @@ from .catalogue import (
     is_published,
     is_sealed,
     is_valid,
+    read_seal,
     remove_if_empty,
     step_in,
 )
 from .deadline import request
-from .jobs import _has_given_up_steps
+from .job_note import StoredJob
+from .jobs import _has_given_up_steps, run_folders
 from .notes import read_note
+from .object_path import location
 from .phase_ends import EARLIER, STOPPED, earlier_ends, own_end
-from .rotation import NAME_OR_DRAFT, _delete_if_own, superseded
+from .rotation import NAME_OR_DRAFT, _delete_if_own, settle, superseded
 from .runs import INITIAL, SKIPS, Run, read_run
 
 INITIAL_OR_DRAFT: Final = re.compile(rf"{INITIAL}(\.(part|by)-\d+-\d+(-links)?)?")
@@ -249,3 +252,20 @@ def _delete_if_only_notes(folder: Path) -> bool:
 def _has_content(path: Path) -> bool:
     is_checkpoint = NAME_OR_DRAFT.fullmatch(path.name) or INITIAL_OR_DRAFT.fullmatch(path.name)
     return not is_checkpoint or any(path.glob("*"))
+
+
+def rotate_restarts(job: StoredJob) -> None:
+    """Apply ``checkpoints_kept`` to all runs of a job without a launcher together. Each restart begins a run
+    with a folder of its own, so a job that is often requeued would otherwise fill the disk."""
+    saved = [location(one.path) for one in job.saved]
+    if not saved or (run := read_run(saved[-1].parent)) is None:
+        return
+    seals = {path.name: read_seal(path) for path in saved}
+    listed = [Checkpoint(name, seal.step, seal.lineage, seal.ledger) for name, seal in seals.items()]
+    kept = [checkpoint for checkpoint in listed if checkpoint.rotates][-run.config.checkpoints_kept :]
+    kept += kept_candidates(listed, run.config.checkpoints_kept)
+    kept += [] if listed[-1] in kept else [listed[-1]]
+    for folder in run_folders(location(job.place), job.id):
+        adopt_run(folder)
+        settle(folder, kept, run.config.checkpoints_kept, resumed_at=listed[-1].step)
+        _delete_if_own(folder / INITIAL, superseded(run.config.checkpoints_kept))

@@ -32,8 +32,8 @@ from .catalogue import (
     is_valid,
     sizes_in,
 )
-from .choice import JobNote, Start, StoredJob
 from .earlier_notes import launch_fields
+from .job_note import JobNote, StoredJob
 from .jobs import job_note, job_notes, note_job, stored_jobs
 from .notes import read_note, write_note
 from .object_path import is_url, location
@@ -59,6 +59,7 @@ class Launch(msgspec.Struct, frozen=True):
     folder:       the path that the folder then had, by which a copy of it is detected
     begins_with:  the job's first checkpoint; relative to the job's checkpoints if it is one of them
     given:        the value of --begin-with, as it was typed
+    unexported:   "yes" if the last launch that has joined the job has failed after the last step
     """
 
     job_id: str = ""
@@ -66,6 +67,7 @@ class Launch(msgspec.Struct, frozen=True):
     folder: str = ""
     begins_with: str = ""
     given: str = ""
+    unexported: str = ""
 
 
 class Entry(NamedTuple):
@@ -194,8 +196,8 @@ def _move_home(folder: Path, place: Path, here: JobNote) -> None:
             note_job(place, other, here)
 
 
-def launch_facts(folder: Path, place: Path) -> tuple[Start, list[StoredJob]]:
-    """Return what ``choose`` needs for a launch in ``folder``. Raises OSError, BadCheckpoint, ConfigError."""
+def launched_jobs(folder: Path, place: Path) -> tuple[JobNote, list[StoredJob]]:
+    """Return the note of a launch in ``folder``, and all jobs. Raises OSError, BadCheckpoint, ConfigError."""
     notes = job_notes(place)
     job_id = read_launch(folder).job_id
     here = notes.get(job_id) or launch_note(folder, place)
@@ -211,7 +213,7 @@ def launch_facts(folder: Path, place: Path) -> tuple[Start, list[StoredJob]]:
     jobs = [job._replace(folder_is_gone=is_gone(job.note)) for job in jobs]
     if _NAME_VARIABLE in dict(here.variables):  # a note of release 0.6 has no name, and would match any
         jobs = [job._replace(note=_with_name(job.note, job.name)) for job in jobs]
-    return Start(here, job_id, owns_place=place.resolve().parent == folder.resolve()), jobs
+    return here, jobs
 
 
 def _uses(folder: Path, place: Path) -> bool:

@@ -14,12 +14,14 @@ from typing import Final
 
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.redaction import digested, masked
+from ftruntime.protocol.redaction import masked
+from ftruntime.resume.unchanged_script import enter_folder, note_finished, program_of
 from ftruntime.script_saves._names import PLACEHOLDERS, resume_arguments
 from ftruntime.script_saves._newest import Checkpoint, files_at_risk, loadable_files, newest_checkpoint
 from ftruntime.script_saves._recorder import note_resumed
 from ftruntime.script_saves._saves import read_saves
 
+from .ranks.program import own_files
 from .rules.plain_script import PlainScript
 
 RECORDS: Final = "saves"  # within the job's folder
@@ -41,11 +43,13 @@ def checked_words(text: str) -> list[str]:
     return words
 
 
-def begin_launch(text: str, command: Sequence[str], folder: Path, has_run: bool) -> None:
-    """Note a digest of the script's ``command`` beside the records, and warn if they may not be of this
-    training. A launcher whose nodes run the script has no command. Raises OSError, and ConfigError if the
-    script would begin anew although the folder's job has run."""
-    records, line = folder / RECORDS, digested(shlex.join(command))
+def begin_launch(
+    text: str, command: Sequence[str], folder: Path, has_run: bool, is_default_folder: bool = False
+) -> None:
+    """Note the experiment of the script's ``command`` beside the records. A launcher whose nodes run the
+    script has no command. Raises OSError, and ConfigError if the script would begin anew although the
+    folder's job has run, or would get another experiment's checkpoint."""
+    records = folder / RECORDS
     if has_run and not records.exists() and not _has_option(command, text):
         raise ConfigError(
             f"the earlier launch in {folder} had no --resume, so its checkpoints are not known, and the "
@@ -53,15 +57,12 @@ def begin_launch(text: str, command: Sequence[str], folder: Path, has_run: bool)
             "newest checkpoint in the script's own arguments"
         )
     records.mkdir(exist_ok=True)
-    if not line:
-        return
-    noted = records / "command"
-    if noted.exists() and digested(os.fsdecode(noted.read_bytes())) != line:
-        say(
-            "the command differs from that of the earlier launch, but --resume names that one's checkpoints: "
-            "for a new experiment, give another --folder"
+    if command:
+        newest = newest_checkpoint(records, only_file="{folder}" not in text and "{step}" not in text)
+        resumes = (
+            shlex.join(resume_arguments(checked_words(text), newest.file, newest.updates)) if newest else ""
         )
-    noted.write_bytes(os.fsencode(line))
+        enter_folder(records, program_of(command, own_files(command)), resumes, is_default_folder)
 
 
 def _has_option(command: Sequence[str], text: str) -> bool:
@@ -113,9 +114,11 @@ def _newest(text: str, records: Path) -> Checkpoint | None:
     return newest
 
 
-def end_launch(text: str, folder: Path) -> None:
-    """Delete the copies that a later checkpoint has made needless."""
-    with contextlib.suppress(OSError):
+def end_launch(text: str, folder: Path, has_succeeded: bool = False) -> None:
+    """Note how the launch has ended, and delete the copies that a later checkpoint has made needless."""
+    with contextlib.suppress(OSError, ConfigError):
+        if has_succeeded:
+            note_finished(folder / RECORDS)
         if (folder / RECORDS / ASIDE).exists():
             _newest(text, folder / RECORDS)
 

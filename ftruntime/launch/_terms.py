@@ -35,7 +35,7 @@ State = Literal["open", "saving", "ended"]
 class TermNote(msgspec.Struct, frozen=True):
     """Describes a term. ``job_ids`` are those of its job so far. Once it has "ended", it has no ranks.
 
-    given, given_to:  a --begin-with, and the ids that had it under a release without ``_begin_with.py``
+    given, given_to:  a --begin-with, and the ids that had it under a release without ``begin_with.py``
     """
 
     job_ids: tuple[str, ...]

@@ -69,9 +69,10 @@ class LaunchCommand(click.Command):
             os.environ[NOTICE] = found.notice_s
         given, line = ctx.params, found.line
         given["keeps_replicas"] = ctx.get_parameter_source("replicas") is ParameterSource.DEFAULT
+        is_default = ctx.get_parameter_source("folder") is ParameterSource.DEFAULT
+        given.update(is_default_folder=is_default, script=given["command"])
         if line is not None:
             # The folder of a script without a Trainer holds nothing that it needs, except with --resume.
-            is_default = ctx.get_parameter_source("folder") is ParameterSource.DEFAULT
             given.update(torchrun=line, any_folder=line.is_plain and is_default and not given["resume"])
         if not found.head:
             return super().invoke(ctx)
@@ -109,7 +110,7 @@ class LaunchCommand(click.Command):
     type=click.Path(path_type=Path),
     default=Options.folder,
     metavar="DIRECTORY",
-    help="For event logs, checkpoints and the store. Give the same folder to resume the job.",
+    help="For event logs, checkpoints and the store. Name it to continue its job after a change.",
 )
 @click.option(
     "--begin-with",

@@ -23,14 +23,14 @@ from typing import Final
 from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import BadCheckpoint, folder_of
-from ftruntime.checkpoints.choice import choose
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
 from ftruntime.checkpoints.inventory import (
     _restore_note,
     checkpoints_of,
     choose_checkpoints,
     job_id_of,
-    launch_facts,
+    note_launch,
+    read_launch,
 )
 from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.object_path import is_url, location
@@ -53,6 +53,15 @@ from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.protocol.store import View
+from ftruntime.resume.choice import choose
+from ftruntime.resume.first_checkpoint import (
+    first_checkpoint,
+    forget_lost_store,
+    has_run,
+    launch_facts,
+    loses_nothing,
+    names_newest,
+)
 from ftruntime.step_count import Earlier
 from ftruntime.stores import Where, where
 from ftruntime.stores.claim import Claim, InUse
@@ -65,7 +74,6 @@ from ._history import Ending
 from ._resume import RECORDS, begin_launch, checked_words, end_launch, next_arguments
 from ._store_history import watch_history
 from ._terms import Term
-from .first_checkpoint import first_checkpoint, forget_lost_store, has_run, loses_nothing
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
 from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
 from .nodes._roll_call import RollCall, listen_error
@@ -119,6 +127,8 @@ class Options:
     any_folder: bool = False  # if ``folder`` is taken, a numbered one beside it will do
     resume: str = ""
     keeps_replicas: bool = False  # a stored job's number takes the place of ``replicas``
+    is_default_folder: bool = False  # the user has not named ``folder``
+    script: tuple[str, ...] = ()  # the command, also if this host's own node runs it
 
 
 class LaunchedJob:
@@ -150,7 +160,8 @@ class LaunchedJob:
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
             if options.resume:
-                begin_launch(options.resume, options.command, folder, has_run=(folder / "lives").exists())
+                script, has_lives = options.script or options.command, (folder / "lives").exists()
+                begin_launch(options.resume, script, folder, has_lives, options.is_default_folder)
             begin_with = self._open_folder(external)
             if options.keeps_replicas and (stored := _stored_replicas(options, self._checkpoints)) > 1:
                 inform(f"the job keeps its {stored} replicas; --replicas changes that")
@@ -331,8 +342,9 @@ class LaunchedJob:
                 self._machine.families.release()
             self._undo_if_refused()
             if options.resume:
-                end_launch(options.resume, options.folder)
+                end_launch(options.resume, options.folder, self._succeeded())
             head = self._last_head()
+            self._note_export(head)
             saved = self._what_is_saved(head)
             self._launcher.history.note_ending(self._ending(head, saved))  # closing the launcher writes it
             failures = [*self._offer_skip(), *self._failures()]
@@ -368,12 +380,21 @@ class LaunchedJob:
         return self._succeeded()
 
     def _undo_if_refused(self) -> None:
-        """Leave a finished job as it was, if it has refused this launch's settings."""
+        """Leave a job as it was, if it has refused this launch's settings."""
         if self._is_refused(_JOB_FINISHED):
             try:
                 request(partial(_restore_note, self._options.folder, self._checkpoints))
             except (OSError, ConfigError) as error:
                 say(f"the job in {self._checkpoints} stays noted under the refused arguments: {error}")
+
+    def _note_export(self, head: Head | None) -> None:
+        """Note whether the script has failed after the job's last step, so that it may be mended."""
+        folder = self._options.folder
+        if head is not None and (self._has_joined or self._succeeded()):
+            unexported = "yes" if head.finished and not self._succeeded() else ""
+            with contextlib.suppress(OSError):
+                if read_launch(folder).unexported != unexported:
+                    note_launch(folder, unexported=unexported)
 
     def _succeeded(self) -> bool:
         """Return whether the job trained to the end. Exit statuses are not enough: a script with its own
@@ -804,6 +825,12 @@ def _claim_folder(options: Options) -> tuple[Path, Claim]:
 
 def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path) -> JobSpec:
     lives = options.folder / "lives" / "replica-0.lives"
+    given = None if options.begin_with is None else location(options.begin_with)
+    facts = {
+        "default": options.is_default_folder,
+        "given": names_newest(options.folder, checkpoints, given),
+        "unexported": bool(read_launch(options.folder).unexported),
+    }
     return JobSpec(
         name=options.job,
         replicas=options.replicas,
@@ -821,6 +848,7 @@ def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path
         max_restarts=options.max_restarts,
         torchrun=options.torchrun,
         save_records=str(options.folder.absolute() / RECORDS) if options.resume else "",
+        launch=",".join([f"{time.time():.3f}", *filter(facts.get, facts)]),
     )
 
 

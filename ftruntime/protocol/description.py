@@ -22,6 +22,8 @@ from .setting import Scope
 SHOWN: Final = 60  # characters of a value
 LAYOUT: Final = "the layout"  # the setting that says which part of each tensor lies at which rank
 NAMED: Final = 3  # files or buffers in a message
+CHOSEN_SEED: Final = 100_000  # a larger seed may come from the clock or from the system
+SYSTEM_SEED: Final = 1 << 40  # the system's seeds have 53 bits or more
 # Replicas of one job may each have their own value of such an option.
 OWN_OPTION: Final = re.compile(
     r"((?:^|[-_. ])(?:seed|rank|replica|(?:replica|log|out|output).?(?:id|dir))[= ])\S+"
@@ -46,6 +48,8 @@ class Program(msgspec.Struct, frozen=True):
     parts:      the names of the tensors in each part of a gradient's sketch (``proof.py``)
     order:      a digest of the size, order and seed of the data
     own_data:   whether its own code makes the samples, and so may augment them differently in each replica
+    inputs:     digests of what else tells experiments apart, but may differ between replicas: other files of
+                settings that it uses, and the variables that it names, including seeds and paths
     """
 
     arguments: str = ""
@@ -62,6 +66,7 @@ class Program(msgspec.Struct, frozen=True):
     parts: tuple[str, ...] = ()
     order: str = ""
     own_data: bool = False
+    inputs: dict[str, str] = {}
 
     def edits(self, of_job: Program) -> list[str]:
         """Return a phrase for each way in which the code and arguments differ from the job's, ``of_job``."""

@@ -104,8 +104,7 @@ class Alone:
 
     def begin_loop(self, process: RankProcess, at_exit: Callable[[], None]) -> None:
         process.pause_watchdogs(True)  # nobody waits for this replica, and a debugger may hold it
-        if self.me.position:
-            process.drivers[0].after_notice = self._own.pass_notice_on
+        process.drivers[0].after_notice = self._own.pass_notice_on
         self._remains.note(process)
         _earlier_loops().append(self._remains)
 

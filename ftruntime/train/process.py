@@ -15,10 +15,8 @@ from torch.profiler import record_function
 
 from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import durable, recorded, step_in
-from ftruntime.checkpoints.choice import NAME_TRIALS
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
-from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.compute_memory import SharesLoopMemory
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, memory_of_sums, reserve_sums, takes_scales
@@ -37,13 +35,16 @@ from ftruntime.protocol.going_back import describe_saved, describe_skipping, sav
 from ftruntime.protocol.head import CANDIDATE, Head
 from ftruntime.protocol.ledger import Ledger, assign, exhausted
 from ftruntime.protocol.milestones import name_of
-from ftruntime.protocol.plan import beginning
+from ftruntime.protocol.plan import Plan, beginning
 from ftruntime.protocol.skips import Gaps
+from ftruntime.resume.choice import NAME_TRIALS
+from ftruntime.resume.table import State
 from ftruntime.seams import Ranges
 from ftruntime.stores.query import Connect, Unreachable
 
 from .admission._repeated_step import StepRecorder, StepTest
 from .admission.coming_test import will_be_compared
+from .checkpoints._shared_folder import OtherReplicas
 from .configure import fallbacks
 from .execution import Execution
 from .feeds import Share
@@ -79,6 +80,7 @@ class RankProcess:
     config: JobConfig
     drivers: list[Driver]
     _recorder: StepRecorder | None = None
+    _others: OtherReplicas | None = None
     _is_testing = False
     _has_sum_blocks = False
     _is_pause_prolonged = False
@@ -156,17 +158,20 @@ class RankProcess:
         begun = standalone.begun
         until = begun.until or until
         if begun.step is not None:
+            if begun.state is State.FINISHED and 0 < until < self.config.origin.step:
+                raise standalone.refusal(f"its until is {until}")
             self._is_testing = True
             test = StepTest(standalone, self.body, self.trainee, begun.step)
             yield from test.works(self.drivers[0].device.state, self._first_work)
             self._is_testing = False
         if begun.records_step and self.entry.shelf is not None:
-            origin = self.entry.restarted_from or self.entry.shelf.folder / INITIAL
-            self._recorder = StepRecorder(standalone, self.trainee, origin, until)
+            last = last_step(self.config, until)
+            self._recorder = StepRecorder(standalone, self.trainee, self._me.position, last)
         for work in self._works(until):
-            if work.purpose is Purpose.STEP:
+            is_step = work.purpose is Purpose.STEP
+            yield from self._recorder.watching(work) if self._recorder and is_step else [work]
+            if is_step:
                 standalone.trains_on()
-            yield from self._recorder.watching(work) if self._recorder else [work]
         if self._recorder is not None:
             self._recorder.close(keeps_step=True)
 
@@ -179,7 +184,7 @@ class RankProcess:
         if self._recorder is not None:
             self._recorder.close(keeps_step=is_break)
         if not self._is_testing:
-            standalone.amend(left="break" if is_break else "error")
+            standalone.note(left="break" if is_break else "error")
         elif is_break and not self._me.position:  # an exception cannot be raised at a break
             say_error(
                 f"the script leaves its loop at a step that the job of {standalone.begun.begin_with} has "
@@ -227,10 +232,26 @@ class RankProcess:
                 self.entry.self_test.before_step(work.plan)
             if work.plan is not None and isinstance(self._feed, IndexedFeed) and self._feed.reuses_count:
                 self._check_count(work.plan.result().ledger)
+            if work.plan is not None:
+                self._check_folder(work.plan)
             self._announce_update(work)
             if sums_in is not None:
                 sums_in.note_loop_stream()
             yield work
+
+    def _check_folder(self, plan: Plan) -> None:
+        """Only a job's first step counts, since a spare without the mount fails only its own saves."""
+        me, shelf = self._me, self.entry.shelf
+        if self._others is None and shelf is not None:
+            saves = self.config.save_last or self.config.checkpoint_every or self.config.minutes_between_saves
+            is_first = plan.base.step == 0 or (
+                self.entry.begins_job and plan.base.step == self.config.origin.step
+            )
+            looks = saves and is_first and not (me.position or is_url(me.checkpoints))
+            others = [one.replica for one in plan.contributors if looks and one.replica != me.replica]
+            self._others = OtherReplicas(shelf.folder, others)
+        if self._others is not None:
+            self._others.check()
 
     def _check_count(self, ledger: Ledger) -> None:
         if isinstance(self._feed, IndexedFeed) and self._feed.is_miscounted(ledger):

@@ -16,7 +16,7 @@ from .feeds.indexed import IndexedFeed
 from .membership.environment import environment
 from .membership.failure_report import final_refusals
 from .membership.process_group import requested_sizes
-from .membership.srun import Asker, adopt_ranks
+from .membership.srun import adopt_ranks
 from .membership.standalone import launched
 from .model.layout import SAME_SAMPLES
 
@@ -51,7 +51,7 @@ def job_size(
         raise ConfigError(f"accumulation is {accumulation!r}: it must be a whole number, at least 1")
     if epochs is not None and (not isinstance(epochs, int) or epochs < 1):
         raise ConfigError(f"epochs is {epochs!r}: it must be a whole number, at least 1")
-    adopt_ranks(Asker.SIZE)
+    adopt_ranks()
     me = environment() if launched() else None
     replicas = 1 if me is None else me.replicas
     ranks = int(os.environ.get("WORLD_SIZE", "1"))

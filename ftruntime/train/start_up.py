@@ -3,7 +3,7 @@
 The order is fixed, because each stage needs the one before:
 
 1. The script's arguments give a configuration.
-2. ``Resumption`` finds the job, imposes its settings, and loads a checkpoint if a new run begins.
+2. ``resume`` finds the job, imposes its settings, and loads a checkpoint if a new run begins.
 3. The data gets the job's seed, and is compared with the job's. Its constants become part of the state.
 4. The state, which is now complete, is hashed. That names the run and its folder of checkpoints.
 5. The initial state and the run's description are stored in that folder, unless ``FinishedJob`` defers it.
@@ -32,11 +32,12 @@ from ftruntime.observe import inform, say
 from ftruntime.observe._global_batch import GlobalBatch
 from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig, Origin, check
-from ftruntime.protocol.description import LAYOUT, some
+from ftruntime.protocol.description import LAYOUT, Program, packed, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.plan import beginning
+from ftruntime.resume.table import State
 from ftruntime.seams import Ranges
 
 from .admission.first_data import check_first_data
@@ -61,14 +62,16 @@ from .loop.forms import DataForm
 from .membership.environment import Environment
 from .membership.failure_report import MisfitError, final_refusals, job_refusal
 from .membership.restarts import Request
-from .membership.script_inputs import ScriptInputs
 from .membership.standalone import Standalone
 from .model.layout import ReplicaLayout
 from .model.replica_collectives import at_first_rank, largest
+from .runs import recording
 from .runs._finished_job import FinishedJob, rates_of_ended_phase
+from .runs._other_experiment import check_ended_phase
 from .runs._seed_choice import choose_seeds
 from .runs.phases import Phase
-from .runs.resumption import Resumption
+from .runs.request import Request as JobRequest
+from .runs.resumption import resume
 from .runs.script_program import ScriptProgram, layout_of
 from .runs.script_settings import ScriptSettings
 from .state.buffers import Buffers
@@ -79,10 +82,6 @@ from .update import UpdateHooks
 
 ANY_DATA: Final = "0" * 16  # stands for the digest of data that may differ between processes
 REFUSED_STEPS: Final = 128  # of a run, in which a mistake of the script ends the job and discards its steps
-WITHOUT_SEED: Final = (
-    "and no seed, so it differs between replicas and restarts, and exactly-once data cannot be promised. "
-    "Set a seed before that, as with torch.manual_seed(0)"
-)
 
 
 def is_only_replica(me: Environment) -> bool:
@@ -166,7 +165,7 @@ class StartUp:
         script, trainee = self._script, self.trainee
         samples = self._samples(script.accumulation)
         self.config = self._configured(samples, execution)
-        me, resumption = self._me, self._resumption
+        me = self._me
         if self.phase.end is not None:
             return Entry(me, self.phase, self.config)
         data_digest = self.config.initial_digest
@@ -178,38 +177,43 @@ class StartUp:
         self._execution.watch(body, self._layout, self._feed)
         shelf = self._name_initial_state(script.settings)
         feed = self._feed.state or FeedState()
-        run = resumption.describe(self.config, feed.values, feed.counted) if execution.resumes else None
+        resumed = self._resumed
+        run = (
+            recording.describe(resumed, self.config, feed.values, feed.counted) if execution.resumes else None
+        )
+        description = packed(run) if run else b""
         self._finished_job.write(partial(self._record, run, shelf))
-        self._finished_job.write(resumption.warn_of_edits)
-        if shelf is not None and self._finished_job.may_refuse and not resumption.joins:
+        if shelf is not None and self._finished_job.may_refuse and not resumed.joins:
             self._finished_job.write(partial(self._find_stored, shelf))
             saves_initial = False
         else:
-            saves_initial = shelf is None or not (resumption.stateless or self._find_stored(shelf))
-        head = resumption.found.head
+            saves_initial = shelf is None or not (resumed.loaded.stateless or self._find_stored(shelf))
+        head = resumed.found.head
         batch = self._global_batch()
         if me.replica == me.position == 0:
             inform(str(batch))
-            if shelf is not None and not (me.life and resumption.job_is_running):
+            if shelf is not None and not (me.life and resumed.found.running):
                 self._check_room(shelf)
-        self_test = self._self_test(shelf, body)
-        if shelf is not None and resumption.stateless and resumption.has_initial_weights:
+        if (self_test := self._self_test(shelf, body, description)) is not None:
+            resumed = self_test.resumed
+        if shelf is not None and resumed.loaded.stateless and resumed.loaded.has_initial:
             shelf.note_origin(shelf.folder / INITIAL)
+        is_branch = resumed.began_with and not resumed.number and not self.phase.earlier
         return Entry(
             me,
             self.phase,
             self.config,
             self._execution,
             shelf,
-            description=batch.added_to(resumption.description),
-            key=resumption.key,
+            description=batch.added_to(description),
+            key=run.key if run else "",
             data_digest=data_digest,
-            stateless=resumption.stateless,
+            stateless=resumed.loaded.stateless,
             saves_initial=saves_initial,
-            branched_at=resumption.branched_at,
+            branched_at=resumed.loaded.config.origin.step if is_branch else 0,
             restarted_from=self._restarted_from,
             found_head=head,
-            skips=head.steering.skips if head and resumption.joins else self.config.origin.skips,
+            skips=head.steering.skips if head and resumed.joins else self.config.origin.skips,
             self_test=self_test,
             finished_job=self._finished_job,
             refuses_until=self._refuses_until(),
@@ -218,13 +222,13 @@ class StartUp:
 
     @property
     def _begins_job(self) -> bool:
-        return bool(self._resumption.rules) and not self._resumption.continues
+        return bool(self._resumed.rules) and self._resumed.previous is None
 
     def _refuses_until(self) -> int:
         """A job of an earlier release, and a run that is past its first steps, go on with a warning."""
-        resumption, last = self._resumption, self._resumption.config.origin.step + REFUSED_STEPS
-        head = resumption.found.head if resumption.joins else None
-        return last if resumption.rules and (head is None or head.end.step <= last) else -1
+        resumed, last = self._resumed, self._resumed.loaded.config.origin.step + REFUSED_STEPS
+        head = resumed.found.head if resumed.joins else None
+        return last if resumed.rules and (head is None or head.end.step <= last) else -1
 
     def _check_world_size(self, program: ScriptProgram | None) -> None:
         line = program.world_size_reader if program else ""
@@ -237,7 +241,7 @@ class StartUp:
 
     def _check_edits(self) -> None:
         edits = self.phase.edits
-        if edits is None or not edits.lost or (model := edits.model()) is None or not self._resumption.rules:
+        if edits is None or not edits.lost or (model := edits.model()) is None or not self._resumed.rules:
             return
         own = set(self._script.model.parameters())
         if lost := [name for name, param in model.named_parameters() if name in edits.lost and param in own]:
@@ -247,7 +251,10 @@ class StartUp:
             )
 
     def _record(self, run: Run | None, shelf: TorchShelf | None) -> None:
-        unstored_run = None if run is None else self._resumption.record(run)
+        standalone = self._script.standalone
+        if standalone is not None and standalone.begun.state is State.INTERRUPTED:
+            standalone.record()
+        unstored_run = None if run is None else recording.record(self._resumed, run)
         if shelf is not None:
             shelf.unstored_run = unstored_run
             self.phase.record(shelf.folder)
@@ -285,11 +292,11 @@ class StartUp:
                 return True
         return False
 
-    def _self_test(self, shelf: TorchShelf | None, body: Body) -> SelfTest | None:
+    def _self_test(self, shelf: TorchShelf | None, body: Body, description: bytes) -> SelfTest | None:
         me = self._me
         if self.config.prove and me.replicas > 1 and self._execution.resumes:
             if shelf is not None:
-                return SelfTest(me, shelf.folder, self.trainee, body, self._resumption)
+                return SelfTest(me, shelf.folder, self.trainee, body, self._resumed, description)
             if me.checkpoints is None and me.replica == me.position == 0:
                 say("FTHSDP_CHECKPOINTS is not set, so replicas join without a test of their warm-up")
         return None
@@ -338,22 +345,17 @@ class StartUp:
             more["the microbatch"] = self._feed.batch
         program = None
         same_data = settings.get("same_data", True)
-        draw = ""
         if execution.resumes:
             more[LAYOUT] = layout_of(trainee, self._layout)
-            if "same_data" not in settings and (me.checkpoints or me.replicas > 1):
-                draw = at_first_rank(me.position, lambda: ScriptInputs().unseeded_draw())
-            hashes = self._feed.sample(me.position) if same_data and not draw else {}
-            if draw or not same_data:
+            hashes = self._feed.sample(me.position) if same_data else {}
+            if not same_data:
                 self._feed.skip_sample()
-            if draw and isinstance(self._feed, IndexedFeed):
-                hashes = {"the size of the data": str(self._feed.epoch_size)}
             program = ScriptProgram(me, trainee, script.buffers, hashes, self._feed.maker)
         chosen = ScriptSettings(trainee, script.hooks.lr, more)
         if script.standalone is not None:
             values = chosen.values | {"the batch of a rank": str(samples // self._layout.batch_ranks)}
             # A stream would have to be read from its start, and an adapter's job has its own folder.
-            can_reread = same_data and not draw and not isinstance(self._feed, IteratedFeed)
+            can_reread = same_data and not isinstance(self._feed, IteratedFeed)
             is_testable = bool(program and can_reread and script.given.warm_up and not script.request)
             self._me = me = script.standalone.begin(values, program.own if program else None, is_testable)
             self.phase = Phase(me)
@@ -361,34 +363,36 @@ class StartUp:
         self.phase.files = program.own.files if program else {}
         self.phase.seed = program.own.seed if program else 0
         keeps_batch = not script.given.chooses_batch
-        self._resumption = Resumption(me, trainee, chosen, config, program, self.phase, needed, keeps_batch)
+        shared = at_first_rank(me.position, lambda: config)
+        asked = JobRequest(me, trainee, chosen, shared, program, self.phase, needed, keeps_batch)
+        self._resumed = resumed = resume(asked, config)
         if (end := self.phase.end) is not None:
             if me.checkpoints is not None:
-                last, own = me.checkpoints / end.run / end.checkpoint, self._resumption.as_requested()
+                last, own = me.checkpoints / end.run / end.checkpoint, resumed.as_requested()
+                check_ended_phase(resumed, last, end.step)
                 compare = partial(rates_of_ended_phase, last, own, chosen.scheduler_names, not me.replica)
                 self.phase.rates = at_first_rank(me.position, compare) or self.phase.rates
             return config
         self._check_world_size(program)
         self._check_edits()
-        self._finished_job = FinishedJob(
-            me, trainee, self._resumption, chosen.scheduler_names, self.phase.rates
-        )
-        if draw and self._resumption.earlier_data_digest in (None, ANY_DATA):
-            same_data = False
-            if me.position == 0:
-                say(f"replica {me.replica}: the script draws its data with {draw} {WITHOUT_SEED}")
+        alone = script.standalone.begun.state if script.standalone else None
+        self._finished_job = FinishedJob(resumed, self.phase.rates, alone)
+        if program is not None and self._earlier_order == ANY_DATA and "same_data" not in settings:
+            same_data = False  # up to release 0.11, a job also began so if it drew its data without a seed
+            program.own = msgspec.structs.replace(program.own, data={})
         if program is not None:
             of_order = partial(order_seed, self._feed)
-            choose = partial(choose_seeds, me, self._resumption, program.own, of_order, self.phase)
+            choose = partial(choose_seeds, me, resumed, program.own, of_order, self.phase)
             self._seeds = at_first_rank(me.position, choose)
-        elif (run := self._resumption.predecessor) is not None:
+        elif (run := self._resumed.predecessor) is not None:
             self._seeds = JobSeeds.of(run.config)
         apply_seeds(self._seeds, self._feed, trainee)
         config = self._with_data(program, same_data)
         if isinstance(self._feed, IteratedFeed) and self._begins_job and keeps_batch and me.replicas > 1:
             if why := self._feed.slow_takeover():
                 raise job_refusal(why)
-        if (request := script.request) and request.load and request.export and self._resumption.begins_anew:
+        begins_anew = (resumed.found.run is None or self.phase.is_new) and config.origin == Origin()
+        if (request := script.request) and request.load and request.export and begins_anew:
             request.load()
             step = request.export.step
             ledger = Striping(config.stream_count, samples).ends(step * samples * me.replicas)
@@ -396,34 +400,57 @@ class StartUp:
         trainee.content.commit()
         return config
 
+    @property
+    def _earlier_order(self) -> str | None:
+        """The digest of the data of the job being joined or resumed: None in a new job, "" if unknown."""
+        run = self._resumed.previous
+        return None if run is None else (run.program or Program()).order
+
+    def _earlier_count(self) -> dict[str, int]:
+        """See ``Run.counted``. It also holds if the job begins anew, because it has saved no step yet.
+        An edit of the script may have changed only the later epochs, which are then counted again."""
+        request, found = self._resumed.request, self._resumed.found
+        run = self._resumed.previous or found.run
+        if run is None or run.program is None or request.program is None or found.is_miscounted:
+            return {}
+        is_edited = request.own.edits(run.program) or request.own.surroundings(run.program)
+        return {} if is_edited else run.counted or {}
+
     def _with_data(self, program: ScriptProgram | None, same_data: bool) -> JobConfig:
         """Return the configuration with what follows from the data, if that is the job's."""
         me = self._me
-        if self._feed.state is not None:
-            self._feed.state.values.update(self._resumption.inherited_feed)
-            self._feed.state.earlier = self._resumption.earlier_feed
-            self._feed.state.begins_run = not self._resumption.joins
-            self._feed.state.counted = self._resumption.earlier_count
-            if self._resumption.continues and (run := self._resumption.predecessor) is not None:
-                self._feed.state.folder = data_folder(me.checkpoints, run.key)
-                self._feed.state.saved_ledger = self._resumption.newest_saved()[1]
+        resumed, run = self._resumed, self._resumed.previous
+        if (state := self._feed.state) is not None:
+            state.values.update(run.feed if run and resumed.loaded.stateless else {})
+            state.earlier = run.feed if run else None
+            state.begins_run = not resumed.joins
+            state.counted = self._earlier_count()
+            if run is not None:
+                state.folder = data_folder(me.checkpoints, run.key)
+                state.saved_ledger = resumed.newest_saved()[1]
         if isinstance(self._feed, IndexedFeed) and self._script.standalone:  # it cannot restart itself
             self._feed.recount_if_quick()
         # Data that a running job accepts elsewhere may only be wrong on this host.
-        with nullcontext() if self._resumption.job_is_running else final_refusals():
+        with nullcontext() if self._resumed.found.running else final_refusals():
             config = check(self._configured_feed(same_data))
-            head = self._resumption.found.head
-            if not same_data and (earlier := self._resumption.earlier_data_digest) != "":
+            head = self._resumed.found.head
+            if not same_data and (earlier := self._earlier_order) != "":
                 config = msgspec.structs.replace(config, initial_digest=earlier or ANY_DATA)
                 if state := self._feed.state:
                     for name in state.values.keys() & {"order", DIGEST}:  # they hash the data too
                         state.values[name] = (state.earlier or {}).get(name, 0)
             elif program and me.checkpoints and me.replicas > 1 and (head is None or not head.end.step):
                 own = msgspec.structs.replace(program.own, order=config.initial_digest)
-                job = self._resumption.job_id, self.phase.number
+                job = resumed.found.job_id, self.phase.number
                 check_first_data(me, me.checkpoints, job, own, self._feed.seed_advice)
             try:
-                self._resumption.check_data(config.initial_digest, self._feed.seed_advice)
+                if program is not None:
+                    program.own = msgspec.structs.replace(program.own, order=config.initial_digest)
+                if program is not None and run is not None:
+                    _, _, is_running, _, programs, *_ = resumed.found
+                    program.check_data(
+                        run, config.initial_digest, self._feed.seed_advice, programs, is_running
+                    )
             except ConfigError as error:
                 # Without a record it would count as an outage, for which a replica is restarted for ever.
                 write_failure(FailureRecord(0, ConfigError.__name__, f"ConfigError: {error}"))
@@ -433,14 +460,24 @@ class StartUp:
     def _configured_feed(self, same_data: bool) -> JobConfig:
         """Configure the feed. A branch on other data begins at its first row, while its steps count on. An
         adapter keeps the position, as its framework does."""
-        feed, resumption, ranks = self._feed, self._resumption, self._layout.batch_ranks
-        origin = resumption.config.origin
+        feed, resumed, ranks = self._feed, self._resumed, self._layout.batch_ranks
+        origin = resumed.loaded.config.origin
         is_branch = self._begins_job and any(origin.ledger) and self._script.request is None
         if feed.state is not None:
             feed.state.may_begin_anew = is_branch
-        config = feed.configure(resumption.config, ranks)
+        config = feed.configure(resumed.loaded.config, ranks)
         digest = config.initial_digest if same_data else None
-        if not (is_branch and (feed.has_other_order or resumption.has_other_data(digest))):
+        program, parent, path = resumed.request.program, resumed.entry.run, resumed.loaded.path
+        if not is_branch or not (
+            feed.has_other_order
+            or (
+                program
+                and parent
+                and parent.program
+                and path
+                and program.has_other_data(parent.program, path, digest)
+            )
+        ):
             return config
         if self._script.ramp is not None:
             raise MisfitError(
@@ -450,9 +487,10 @@ class StartUp:
         if self._me.replica == self._me.position == 0:
             inform("the checkpoint was trained on other data, so this job begins with its own first row")
         feed.begin_anew()
-        config = feed.configure(msgspec.structs.replace(resumption.config, origin=Origin()), ranks)
+        config = feed.configure(msgspec.structs.replace(resumed.loaded.config, origin=Origin()), ranks)
         origin = Origin(origin.step, (0,) * len(origin.ledger))
-        resumption.config = msgspec.structs.replace(resumption.config, origin=origin)
+        loaded = resumed.loaded._replace(config=msgspec.structs.replace(resumed.loaded.config, origin=origin))
+        self._resumed = resumed._replace(loaded=loaded)
         self._finished_job.ledger = origin.ledger
         return msgspec.structs.replace(config, origin=origin)
 
@@ -465,21 +503,21 @@ class StartUp:
             self.config = msgspec.structs.replace(self.config, initial_digest=substitute + of_data)
             return None
 
-        resumption = self._resumption
-        head = resumption.found.head
+        resumed = self._resumed
+        head = resumed.found.head
         config = self.config
         saves_steps = bool(config.save_last or config.checkpoint_every or config.minutes_between_saves)
         # A restart must not wait for this, and a spare without the mount fails only its replica's saves.
-        is_restart = resumption.job_is_running or resumption.folder_must_exist
+        is_restart = resumed.found.running or resumed.folder_must_exist
         is_late = False
         if me.checkpoints is not None and saves_steps and not (is_restart or is_url(me.checkpoints)):
             is_late = refuse_unshared(me.checkpoints, me.position)
 
         def named() -> TorchShelf | None:
-            is_named = resumption.stateless or "initial_digest" in settings
-            self.config = resumption.named(
-                self.config, of_data if is_named else resumption.initial_digest(self.config, of_data)
-            )
+            resumed = self._resumed
+            is_named = resumed.loaded.stateless or "initial_digest" in settings
+            digest = of_data if is_named else recording.initial_digest(resumed, self.config, of_data)
+            self.config = recording.named(resumed, self.config, digest)
             if me.checkpoints is None:
                 return None
             return TorchShelf(
@@ -488,11 +526,11 @@ class StartUp:
                 me.position,
                 me.ranks,
                 writer=f"{me.replica}-{me.life}",
-                creates=not resumption.folder_must_exist,
-                inspects=not resumption.job_is_running,
+                creates=not resumed.folder_must_exist,
+                inspects=not resumed.found.running,
                 must_seal=self._script.standalone is not None,
                 resumed_at=saved_step(head) if head else 0,
-                continues=me.begin_with if resumption.continues and head is None else None,
+                continues=resumed.begin_with if resumed.previous and head is None else None,
                 saves_steps=saves_steps,
                 is_late=is_late,
             )
@@ -501,8 +539,11 @@ class StartUp:
         if shelf is None:
             return None
         # Loading another initial state changes the digest, and so the folder: it is then named again.
-        if resumption.joins:
-            return named() if resumption.take_initial_state(self.config) else shelf
+        if resumed.joins and (run := resumed.previous) is not None:
+            if run.config.origin.ledger or run.config.initial_digest == self.config.initial_digest:
+                return shelf
+            self._resumed = resumed.with_initial_state(needed=True)  # as for a script without a seed
+            return named()
         if self._finished_job.may_refuse:
             self._finished_job.write(partial(self._store_initial_state, shelf, named, adopts=False))
             return shelf
@@ -512,7 +553,7 @@ class StartUp:
         self, shelf: TorchShelf | None, named: Callable[[], TorchShelf | None], adopts: bool
     ) -> TorchShelf | None:
         """Return ``shelf``, or the one that is ``named`` after the replica has adopted another's state."""
-        me, loaded = self._me, self._resumption.loaded
+        me, loaded = self._me, self._resumed.loaded.state
         assert shelf is not None
         if (adopts or me.replicas > 1) and not self._script.standalone:
             adopted = adopt_initial_state(
@@ -528,7 +569,7 @@ class StartUp:
     def _restarted_from(self) -> Path | None:
         """The checkpoint of its own with which a job without a launcher continues. No other process joins
         such a run, and the next restart finds that checkpoint again, so it needs no copy."""
-        is_restart = self._script.standalone is not None and self._resumption.continues
+        is_restart = self._script.standalone is not None and self._resumed.previous is not None
         return self._me.begin_with if is_restart else None
 
 

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from ftruntime.checkpoints.choice import choose
-from ftruntime.checkpoints.inventory import launch_facts
+from ftruntime.resume.choice import choose
+from ftruntime.resume.first_checkpoint import launch_facts
 
 
 def last_saved(place):

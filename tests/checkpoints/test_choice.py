@@ -1,4 +1,4 @@
-"""Every way to start, against every kind of change. docs/resume.md and docs/alone.md sum up the results.
+"""Every way to start, against every kind of change. docs/resume.md sums up the results.
 
 A script runs in this process, with a stand-in for the Trainer that asks the real code which job it is.
 """
@@ -10,68 +10,80 @@ import runpy
 import shutil
 import sys
 import threading
-import zlib
+from contextlib import nullcontext
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from ftruntime.checkpoints import Manifest
+from ftruntime.checkpoints._kept import protect
 from ftruntime.checkpoints.catalogue import RECORDED, durable
-from ftruntime.checkpoints.choice import TWINS, Description, Export
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
-from ftruntime.checkpoints.jobs import job_note, next_run_number, note_job
+from ftruntime.checkpoints.jobs import next_run_number
+from ftruntime.checkpoints.notes import write_note
+from ftruntime.checkpoints.phase_ends import STOPPED
 from ftruntime.checkpoints.runs import Run, write_run
-from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.resume.choice import Export
+from ftruntime.resume.experiment import slurm_attempt
+from ftruntime.resume.first_checkpoint import first_checkpoint
 from ftruntime.train.membership.restarts import Request, Restarts
 
 SCRIPT = """
 import os
 verbose = os.environ.get("VERBOSE")
 width = os.environ.get("WIDTH")
-penalty = 0.5
+penalty, settings = 0.5, "settings.yaml"
 for fold in [0]:
     for step in Trainer(width, lr=0.1):
         step.backward(penalty)
 """
 CHANGES = {
     "nothing": {},
-    "a comment, or other code": {"edit": ("import os", 'import os, re  # os.getenv("LATER")')},
+    "a comment": {"edit": ("import os", "# A trial.\nimport os  # for the variables")},
+    "other code": {"edit": ("import os", "import os, re")},
     "the number of ranks": {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"},
     "a setting of the optimizer or the Trainer": {"edit": ("0.1", "0.2")},
     "a value in the loss": {"edit": ("0.5", "0.6")},
     "the variable of a loop around the Trainer": {"edit": ("[0]", "[1]")},
+    "a file of settings that the script names": {"settings": "penalty: 2"},
     "the arguments": {"arguments": ["--big"]},
     "an environment variable that the training uses": {"WIDTH": "8"},
     "another one that the script reads": {"VERBOSE": "1"},
 }
-# In these ways to start, no change matters.
-ALWAYS = {"same folder": "continues", "named": "branches", "rerun": "begins", "Hugging Face": "continues"}
-COLUMNS = ("new host", "new folder", "restart")
+# In these ways to start, no change matters to the choice. A launcher's ranks judge it (test_finished_job.py).
+ALWAYS = {"same folder": "continues", "named": "branches", "Hugging Face": "continues"}
+COLUMNS = ("new host", "new folder", "restart", "rerun")
 ROWS = {
-    "nothing": ("continues", "continues", "continues"),
-    "a comment, or other code": ("continues", "continues", "continues"),
-    "the number of ranks": ("continues", "continues", "continues"),
-    "a setting of the optimizer or the Trainer": ("continues", "continues", "stops"),
-    "a value in the loss": ("continues", "continues", "stops"),
-    "the variable of a loop around the Trainer": ("continues", "continues", "begins"),
-    "the arguments": ("begins", "stops", "begins"),
-    "an environment variable that the training uses": ("begins", "begins", "continues"),
-    "another one that the script reads": ("begins", "begins", "continues"),
+    "nothing": ("continues", "continues", "continues", "continues"),
+    "a comment": ("continues", "continues", "continues", "continues"),
+    "other code": ("continues", "continues", "stops", "begins"),
+    "the number of ranks": ("continues", "continues", "continues", "begins"),
+    "a setting of the optimizer or the Trainer": ("continues", "continues", "stops", "begins"),
+    "a value in the loss": ("continues", "continues", "stops", "begins"),
+    "the variable of a loop around the Trainer": ("continues", "continues", "stops", "begins"),
+    "a file of settings that the script names": ("continues", "continues", "stops", "begins"),
+    "the arguments": ("begins", "stops", "continues", "begins"),
+    "an environment variable that the training uses": ("begins", "begins", "continues", "begins"),
+    "another one that the script reads": ("begins", "begins", "continues", "begins"),
 }
 WAYS = [*ALWAYS, *COLUMNS]
 TABLE = {change: ALWAYS | dict(zip(COLUMNS, cells, strict=True)) for change, cells in ROWS.items()}
 
 
-def save(place, job_id, step=4, number=0, key=None):
+def save(place, job_id, step=4, number=0, key=None, **more):
     path = Path(place, f"{job_id}-{number}", f"step-{step}-a").resolve()
-    run = Run(JobConfig(), number=number, job_id=job_id, key=key or job_id)
+    run = Run(JobConfig(), number=number, job_id=job_id, key=key or job_id, **more)
     write_run(path.parent, JobConfig().digest(), run)
     durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
     return path
+
+
+def main_module():
+    return "__main__", {"__file__": str(Path("train.py").absolute())}
 
 
 class Starts:
@@ -81,7 +93,8 @@ class Starts:
         self.patch = monkeypatch
         self.change()
 
-    def change(self, edit=("", ""), arguments=(), **variables):
+    def change(self, edit=("", ""), arguments=(), settings="penalty: 1", **variables):
+        Path("settings.yaml").write_text(settings)
         Path("train.py").write_text(SCRIPT.replace(*edit))
         self.patch.setattr(sys, "argv", ["train.py", *arguments])
         for name, value in ({"WIDTH": "4"} | variables).items():
@@ -94,15 +107,16 @@ class Starts:
         place = choose_checkpoints(Path(folder), "place", sys.argv)
         return place, job_id_of(Path(folder)), first_checkpoint(Path(folder), place, given)
 
-    def alone(self, request=None, loop="open", program=None, name="job", **variables):
+    def alone(self, request=None, loop="open", program=None, name="job", left="", **variables):
         begun = []
         vars(threading.main_thread()).pop("_fthsdp_process", None)  # each start is a new process
 
         def trainer(model, lr):
             restarts = Restarts(name, request)
-            restarts.look()
-            begun.append(restarts.begin({"lr": str(lr)}, program, saves=True))
-            restarts.note(loop=loop)
+            begun.append(restarts.begin({"lr": str(lr)}, program, restarts.likely_place(saves=True)))
+            restarts.record()
+            restarts.note(loop=loop, left=left)
+            restarts.close()
             return []
 
         with self.patch.context() as patch:
@@ -122,9 +136,8 @@ class Starts:
 def starts(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("ftruntime.checkpoints.jobs.is_restorable", bool)  # these checkpoints have no tensors
-    monkeypatch.setattr(
-        "ftruntime.train.membership.script_inputs.is_own_module", lambda name, _: name == "__main__"
-    )
+    monkeypatch.setattr("ftruntime.train.membership.sources._imported", lambda: [main_module()])
+    monkeypatch.setattr("ftruntime.train.membership.sources.was_written", lambda path: False)
     return Starts(monkeypatch)
 
 
@@ -163,14 +176,15 @@ def test_the_manual_has_no_untested_row():
 
 
 def test_a_restart_names_all_jobs_that_it_may_be_and_takes_the_one_that_is_named(starts):
-    one, other = (save(*starts.slurm(0)[:2]) for _ in range(2))
-    with pytest.raises(ConfigError, match="cannot tell") as refusal:
+    one, other = [save(*job[:2]) for job in [starts.slurm(0), starts.slurm(0)]]
+    with pytest.raises(ConfigError, match=r"BEGIN_WITH.*FTHSDP_CHECKPOINTS") as refusal:
         starts.slurm(1)
     assert one.parent.name in str(refusal.value) and other.parent.name in str(refusal.value)
     assert Path(starts.slurm(1, FTHSDP_BEGIN_WITH=other)[2]).resolve() == other
+    assert not starts.slurm(1, FTHSDP_CHECKPOINTS="new")[2]
 
 
-@pytest.mark.parametrize("change", list(CHANGES)[3:-1])
+@pytest.mark.parametrize("change", list(CHANGES)[4:])
 def test_a_restart_takes_nothing_from_an_earlier_trial_that_differs(starts, change):
     save(*starts.slurm(0, loop="followed" if "edit" in CHANGES[change] else "ended")[:2])
     starts.change(**CHANGES[change])
@@ -178,64 +192,100 @@ def test_a_restart_takes_nothing_from_an_earlier_trial_that_differs(starts, chan
 
 
 def test_an_edit_does_not_send_a_job_to_step_0_that_ends_its_loop_before_each_requeue(starts):
-    save(*starts.slurm(0, loop="ended")[:2])
+    write_note(save(*starts.slurm(0, loop="ended")[:2]).parent / STOPPED, 4)
     starts.change(edit=("0.1", "0.2"))
-    with pytest.raises(ConfigError, match=r"differs from the earlier start in lr"):
+    with pytest.raises(ConfigError, match="differs in lr"):
         starts.slurm(1)
 
 
-@pytest.mark.parametrize(("name", "first"), [("WIDTH", "open"), ("VERBOSE", "ended")])
-def test_a_sweep_by_a_variable_goes_on_past_a_crashed_or_finished_trial(starts, name, first):
-    save(*starts.slurm(0, loop=first, **{name: 1})[:2])
-    second = save(*starts.slurm(0, **{name: 2})[:2])
-    assert Path(starts.slurm(1, **{name: 2})[2]).resolve() == second
-    assert not starts.slurm(1, **{name: 3})[2]
+@pytest.mark.parametrize("first", [{"left": "error"}, {"loop": "ended"}], ids=str)
+def test_a_sweep_by_a_variable_goes_on_past_a_crashed_or_finished_trial(starts, first):
+    save(*starts.slurm(0, **first, WIDTH=1)[:2])
+    second = save(*starts.slurm(0, WIDTH=2)[:2])
+    assert Path(starts.slurm(1, WIDTH=2, loop="ended")[2]).resolve() == second
+    assert not starts.slurm(1, WIDTH=3)[2]
 
 
-def test_a_new_trial_does_not_take_an_unfinished_one_whose_variable_is_not_traced(starts):
+def test_a_new_trial_does_not_take_a_killed_one_although_the_others_have_gone_on(starts):
+    for width in (1, 2):
+        save(*starts.slurm(0, WIDTH=width)[:2])
+    starts.slurm(1, WIDTH=2, loop="ended")
+    with pytest.raises(ConfigError, match="WIDTH"):
+        starts.slurm(1, WIDTH=3)
+
+
+def test_a_requeue_with_another_command_takes_none_of_several_jobs(starts):
     save(*starts.slurm(0, loop="ended", VERBOSE=1)[:2])
     save(*starts.slurm(0, VERBOSE=2)[:2])
     with pytest.raises(ConfigError, match="VERBOSE"):
         starts.slurm(1, VERBOSE=3)
 
 
-def test_the_next_trial_of_a_queue_does_not_take_one_with_another_dropout(starts):
-    starts.change(edit=('os.environ.get("WIDTH")', 'float(os.listdir("queue")[0])'))
-    Path("queue/0.1").mkdir(parents=True)
-    save(*starts.slurm(0)[:2])
-    Path("queue/0.1").rename("queue/0.5")
-    with pytest.raises(ConfigError, match="width"):
-        starts.slurm(1)
-
-
-@pytest.mark.parametrize("seed", ["os.getpid()", "os.environ['SLURM_RESTART_COUNT']", "len(os.listdir())"])
-def test_a_seed_that_is_new_at_each_start_is_no_other_job(starts, seed):
-    starts.change(edit=("import os", f"import os, random; random.Random().seed({seed})"))
-    saved = save(*starts.slurm(0, program=Program(seed=1))[:2])
-    assert Path(starts.slurm(1, program=Program(seed=2))[2]).resolve() == saved
-
-
-@pytest.mark.parametrize("loop", ["open", "ended"])
-@pytest.mark.parametrize("change", [{"VERBOSE": 2}, {"WORLD_SIZE": 2}, {"program": Program(seed=2)}], ids=str)
-def test_the_only_job_of_a_command_is_not_doubted(starts, loop, change):
+@pytest.mark.parametrize(
+    "change", [{"VERBOSE": 2}, {"WORLD_SIZE": 2}, {"program": Program(seed=2)}], ids=repr
+)
+def test_the_only_job_of_a_command_continues_if_it_was_interrupted(starts, change):
     first = {"VERBOSE": 1, "program": Program(seed=1)}
-    saved = save(*starts.slurm(0, loop=loop, **first)[:2])
+    saved = save(*starts.slurm(0, **first)[:2])
     assert Path(starts.slurm(1, **first | change)[2]).resolve() == saved
 
 
+@pytest.mark.parametrize("seeds", [(1, 2), (123_456, 654_321), (1 << 50, 1 << 51)])
+def test_a_new_pod_with_another_seed_is_refused_only_if_that_may_be_chosen(starts, seeds):
+    saved = save(*starts.alone(program=Program(seed=seeds[0]))[:2])
+    with pytest.raises(ConfigError, match="the seed") if seeds == (1, 2) else nullcontext():
+        assert Path(starts.alone(program=Program(seed=seeds[1]))[2]).resolve() == saved
+
+
+def test_the_next_job_of_a_chain_may_have_its_id_in_a_variable(starts):
+    saved = save(*starts.alone(SLURM_JOB_ID=4711, WIDTH="scratch/4711")[:2])
+    assert Path(starts.alone(SLURM_JOB_ID=4712, WIDTH="scratch/4712")[2]).resolve() == saved
+
+
 @pytest.mark.parametrize(("own", "other"), [("mine", "other"), ("mine", "mine"), ("job", "other")])
-def test_only_a_name_that_no_other_trainer_has_used_removes_the_doubt(starts, own, other):
-    saved = save(*starts.slurm(0, loop="followed", name=own, program=Program(seed=1))[:2])
-    save(*starts.slurm(0, loop="ended", name=other, program=Program(seed=2))[:2])
-    found = starts.slurm(1, name=own, program=Program(seed=3))[2]
+def test_only_a_name_that_no_twin_has_is_a_fact(starts, own, other):
+    saved = save(*starts.slurm(0, loop="followed", name=own)[:2])
+    save(*starts.slurm(0, loop="ended", name=other)[:2])
+    found = starts.slurm(1, name=own)[2]
     assert (found and Path(found).resolve()) == (saved if (own, other) == ("mine", "other") else "")
 
 
-def test_a_named_job_is_not_told_to_give_the_name_that_it_has(starts):
-    save(*starts.slurm(0, name="byol")[:2])
+def test_a_named_job_continues_after_an_edit_but_not_with_other_settings(starts):
+    saved = save(*starts.slurm(0, name="byol")[:2])
+    starts.change(edit=("0.5", "0.6"))
+    assert Path(starts.slurm(1, name="byol")[2]).resolve() == saved
     starts.change(edit=("0.1", "0.2"))
-    with pytest.raises(ConfigError, match="another job= than 'byol'"):
-        starts.slurm(1, name="byol")
+    with pytest.raises(ConfigError, match="another job="):
+        starts.slurm(2, name="byol")
+
+
+def test_a_sweep_over_bases_gives_no_trial_the_model_of_another(starts):
+    starts.change(arguments=["--pretrain"])
+    bases = [save(*starts.alone(loop="ended")[:2]) for _ in range(2)]
+    starts.change()
+    save(*starts.slurm(0, loop="ended", name="tuned", FTHSDP_BEGIN_WITH=bases[0])[:2])
+    assert starts.slurm(1, name="tuned", FTHSDP_BEGIN_WITH=bases[1])[2] == str(bases[1])
+
+
+def test_a_named_checkpoint_applies_once_in_new_pods(starts):
+    starts.change(arguments=["--pretrain"])
+    base = save(*starts.alone(loop="ended")[:2])
+    starts.change()
+    saved = save(*starts.alone(FTHSDP_BEGIN_WITH=base)[:2], step=8)
+    assert Path(starts.alone(FTHSDP_BEGIN_WITH=base)[2]).resolve() == saved
+    assert not starts.alone()[2], "without its base, it is another experiment"
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_a_requeued_launch_with_an_empty_disk_and_a_new_date_continues_only_an_unfinished_job(
+    starts, is_finished
+):
+    starts.change(arguments=["monday"], SLURM_JOB_ID="7")
+    saved = save(*starts.launch()[:2], attempts=slurm_attempt())
+    if is_finished:
+        protect(saved)
+    starts.change(arguments=["tuesday"], SLURM_RESTART_COUNT="1")
+    assert starts.launch(host="b", loses=True)[2] == ("" if is_finished else str(saved))
 
 
 def test_a_restart_deletes_the_weights_that_4d971896_has_stored_beside_its_checkpoints(starts):
@@ -243,23 +293,6 @@ def test_a_restart_deletes_the_weights_that_4d971896_has_stored_beside_its_check
     save(place, job_id)
     durable(Path(place, f"trial-{job_id}", "rank-00000.shard"), b"weights")
     assert starts.slurm(1)[2] and not list(Path(place).glob("trial-*"))
-
-
-def test_a_large_loop_variable_that_e153df53_has_stored_still_tells_trials_apart(starts):
-    starts.change(edit=("[0]", "[2_000_000]"))
-    place, job_id, _ = starts.slurm(0, loop="ended")
-    save(place, job_id)
-    stored = Description({"fold": f"{zlib.crc32(b'1000000'):08x}"})
-    note_job(Path(place), job_id, msgspec.structs.replace(job_note(Path(place), job_id), description=stored))
-    assert not starts.slurm(1)[2]
-
-
-def test_twins_are_warned_of_before_any_requeue(starts, monkeypatch):
-    monkeypatch.setattr("ftruntime.train.membership.restarts.say", (lines := []).append)
-    for width in (1, 2, 1):
-        assert TWINS not in lines
-        starts.slurm(0, WIDTH=width)
-    assert TWINS in lines
 
 
 def test_each_task_of_a_requeued_sweep_finds_its_own_job(starts):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import socket
 
 import msgspec
 import pytest
@@ -14,9 +13,9 @@ from ftruntime.checkpoints.catalogue import RECORDED, durable
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import are_separate
 from ftruntime.checkpoints.runs import Run, read_run, write_run
-from ftruntime.launch.first_checkpoint import first_checkpoint, forget_lost_store
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.resume.first_checkpoint import first_checkpoint, forget_lost_store
 
 
 def has_run(folder):
@@ -112,15 +111,14 @@ def test_each_trial_from_one_base_is_a_job_of_its_own(tmp_path, monkeypatch, hos
     assert (trial("--lr=0.1"), trial("--lr=0.2")) == (first, second), "the whole sweep was preempted"
     assert trial("--lr=0.2", "--steps=20", keeps_folder=True) == trial("--lr=0.2", "--steps=20") == second
     shutil.rmtree(folder)
-    assert begins_with(place, folder, "--anew") == (second if socket.gethostname() == "e" else "")
+    assert begins_with(place, folder, "--anew") == ""
 
 
-@pytest.mark.parametrize("base", [None, "outside"])
-def test_an_emptied_folder_on_the_same_host_may_extend_its_only_job(tmp_path, base):
+def test_an_emptied_folder_with_other_arguments_begins_a_job_and_says_how_to_continue(tmp_path, capsys):
     saved = saved_in(tmp_path / "shared", tmp_path / "run", 4, "--steps=4")
     shutil.rmtree(tmp_path / "run")
-    place = choose_checkpoints(tmp_path / "run", str(tmp_path / "shared"), ["--steps=8"])
-    assert first_checkpoint(tmp_path / "run", place, base and tmp_path / base) == saved
+    assert begins_with(tmp_path / "shared", tmp_path / "run", "--steps=8") == ""
+    assert f"--begin-with {saved}" in capsys.readouterr().err
 
 
 def test_a_job_takes_no_checkpoint_of_another_in_the_same_place(tmp_path):

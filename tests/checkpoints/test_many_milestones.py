@@ -14,9 +14,9 @@ from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, fork_file, reco
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import last_written, next_run_number
 from ftruntime.checkpoints.runs import Run, write_run
-from ftruntime.launch.first_checkpoint import first_checkpoint, loses_nothing
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import MILESTONE, Fork
+from ftruntime.resume.first_checkpoint import first_checkpoint, loses_nothing
 
 
 def saved(run, step, kind=MILESTONE):

@@ -2,12 +2,16 @@
 
 import os
 import sys
+from contextlib import nullcontext
 
 import pytest
+import torch
 
 from ftruntime.checkpoints.catalogue import damage, recorded, step_in, sums_of
 from ftruntime.train.checkpoints import _shared_folder
+from tests.forked_jobs import run_job
 from tests.processes import Processes, free_port, free_port_pair
+from tests.train.scripts import network, train
 
 pytestmark = pytest.mark.forks
 
@@ -117,3 +121,18 @@ def test_a_save_waits_for_a_late_file_but_not_for_a_cached_listing(tmp_path, mon
     for waits in (True, False):
         assert not _shared_folder.lack_of_files(tmp_path, 2, 0, None)
         assert ("waiting up to 90 s" in capsys.readouterr().err) == waits
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_replicas_of_one_host_each_are_refused_if_they_have_folders_of_their_own(tmp_path, is_shared):
+    def main():
+        _shared_folder.LATE_S = 0.0
+        os.environ["FTHSDP_CHECKPOINTS"] = str(
+            tmp_path / ("disk" if is_shared else os.environ["FTHSDP_REPLICA"])
+        )
+        model = network()
+        train(model, torch.optim.AdamW(model.parameters()), 3, config={"min_replicas": 2})
+
+    with nullcontext() if is_shared else pytest.raises(SystemExit, match="does not see what replica"):
+        run_job(main, 1, tmp_path / "run", replicas=2)

@@ -16,12 +16,12 @@ from ftruntime.checkpoints.inventory import choose_checkpoints
 from ftruntime.checkpoints.runs import Run, write_run
 from ftruntime.launch import _terms
 from ftruntime.launch._terms import Term
-from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.launch.nodes import node
 from ftruntime.launch.nodes.node_pool import NodePool
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.resume.first_checkpoint import first_checkpoint
 from ftruntime.stores import EmbeddedStore, StoreCallbacks, connect, where
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
 from tests.stores.served import TOKEN

@@ -22,12 +22,12 @@ from ftruntime.checkpoints.runs import INITIAL, Run, origin_of, run_of, write_ru
 from ftruntime.launch._continuity import Continuity
 from ftruntime.launch._history import HistoryKeeper
 from ftruntime.launch._terms import Term
-from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.launch.lost_time import Totals
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.head import MILESTONE, Checkpoint, Commit
 from ftruntime.protocol.milestones import listed, name_of
+from ftruntime.resume.first_checkpoint import first_checkpoint
 from tests.protocol import builders
 
 HEAD = builders.head_of(builders.job(), builders.train_plan(builders.job(), 1))

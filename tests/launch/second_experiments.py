@@ -61,13 +61,12 @@ def play_experiments(number, launches, root, monkeypatch, capfd):
         )
         story.append(f"rate and seed {experiment}, folder {folder}{', --begin-with' * bool(base)}")
         is_new = all(str(experiment) not in line for line in story[:-1])
-        must_train = is_new and (folder == "in a new pod" or (folder == "emptied" and base))
+        must_train = is_new and folder != "kept"
         model, said = launch("run", base, 4, *experiment)
         told = "\n".join([*story, said])
         if not model:
             assert not must_train and "--folder" in said, f"an experiment is refused\n{told}"
-        elif (owner := owners.setdefault(model, experiment)) != experiment:
-            is_told = said.count("no step is trained") == 1 and owner[0] == experiment[0]
-            assert is_told and not must_train, f"it exports the model of {owner}\n{told}"
         else:
+            owner = owners.setdefault(model, experiment)
+            assert owner == experiment, f"it exports the model of {owner}\n{told}"
             assert "no step is trained" not in said, f"its own model gets a warning\n{told}"

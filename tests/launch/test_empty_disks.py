@@ -21,12 +21,12 @@ from ftruntime.launch._continuity import Continuity
 from ftruntime.launch._history import HistoryKeeper
 from ftruntime.launch._step_ledgers import StepLedgers
 from ftruntime.launch._terms import Term
-from ftruntime.launch.first_checkpoint import first_checkpoint
 from ftruntime.launch.lost_time import Totals, read_totals
 from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.head import Checkpoint, Commit, Rollback
 from ftruntime.protocol.ledger import SampleRange
+from ftruntime.resume.first_checkpoint import first_checkpoint
 from tests.driver.schedulers import containers
 from tests.protocol.builders import head_of, job, train_plan
 

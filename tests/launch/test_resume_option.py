@@ -11,6 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -19,7 +20,7 @@ from click.testing import CliRunner
 
 from fthsdp.cli import main
 from ftruntime import _file_watch, step_count
-from ftruntime.launch._resume import RECORDS, begin_launch, next_arguments
+from ftruntime.launch._resume import RECORDS, begin_launch, end_launch, next_arguments
 from ftruntime.launch.command import launch
 from ftruntime.launch.rules.plain_script import PlainScript
 from ftruntime.protocol.errors import ConfigError
@@ -526,26 +527,60 @@ def test_a_new_launch_ends_before_the_script_overwrites_what_it_does_not_load(tm
     assert checkpoint.read_bytes().startswith(saved) and starts(tmp_path) == [[0, 0]] * 2
 
 
-def test_a_launch_stores_and_prints_no_secret_of_its_arguments(tmp_path, capsys):
+@pytest.fixture
+def saved(monkeypatch):
+    """Lets the folder's records have a checkpoint."""
+    newest = SimpleNamespace(file=Path("last.pt"), updates=4)
+    monkeypatch.setattr("ftruntime.launch._resume.newest_checkpoint", lambda *_, **__: newest)
+
+
+def test_a_launch_stores_and_prints_no_secret_of_its_arguments(tmp_path, capsys, saved):
     (tmp_path / "saves").mkdir()
     (tmp_path / "saves/command").write_text("a.py --hf-token hf_First --lr 1")  # as 0.11 has stored it
     begin_launch("-r {file}", ["a.py", "--hf-token", "hf_Renewed", "--lr", "1"], tmp_path, has_run=True)
     assert capsys.readouterr().err == ""
     begin_launch("-r {file}", ["a.py", "--hub", "hf_Third"], tmp_path, has_run=True)
     said = capsys.readouterr().err
-    assert "--folder" in said and "hf_" not in said + (tmp_path / "saves/command").read_text()
+    assert "--folder" in said and "hf_" not in said + "".join(map(Path.read_text, tmp_path.glob("saves/*")))
 
 
 @pytest.mark.parametrize(
-    ("earlier", "has_run", "said"),
-    [("", False, ""), ("a.py --lr 1", True, ""), ("a.py --lr 2", True, "--folder")],
+    ("is_default", "has_finished", "change", "outcome"),
+    [
+        (True, False, "--lr 1 --epochs 2", ""),
+        (True, True, "--lr 1 --epochs 2", ""),
+        (True, False, "--lr 2 --epochs 2", "refused"),
+        (True, False, "module", "refused"),
+        (True, False, "variable", "refused"),
+        (True, False, "settings", "refused"),
+        (True, True, "--lr 1 --epochs 3", "warned"),
+        (True, True, "--lr 2 --epochs 3", "refused"),
+        (False, False, "--lr 2 --epochs 2", "warned"),
+        (False, True, "--lr 2 --epochs 2", "refused"),
+        (False, True, "--lr 1 --epochs 1", "refused"),
+        (False, True, "--lr 2 --epochs 3", "warned"),
+    ],
 )
-def test_a_launch_warns_if_the_folders_records_may_not_be_its_own(tmp_path, capsys, earlier, has_run, said):
-    if earlier:
-        begin_launch("-r {file}", earlier.split(), tmp_path, has_run=False)
-    begin_launch("-r {file}", ["a.py", "--lr", "1"], tmp_path, has_run)
-    printed = capsys.readouterr().err
-    assert said in printed and bool(printed) == bool(said)
+def test_a_launch_gets_another_experiments_checkpoint_only_in_a_named_folder_and_to_train(
+    tmp_path, monkeypatch, capsys, saved, is_default, has_finished, change, outcome
+):
+    def launch(words="--lr 1 --epochs 2", edit=""):
+        Path("a.py").write_text("import os, helper; os.getenv('SEED'), open('conf.yaml')")
+        Path("helper.py").write_text(str(edit == "module"))
+        Path("conf.yaml").write_text(str(edit == "settings"))
+        monkeypatch.setenv("SEED", str(edit == "variable"))
+        begin_launch("-r {file}", ["a.py", *words.split()], Path(), False, is_default)
+
+    monkeypatch.chdir(tmp_path)
+    launch()
+    end_launch("-r {file}", Path(), has_finished)
+    before = Path("saves/experiment.json").read_bytes()
+    with (
+        pytest.raises(ConfigError, match=r"to continue.*to begin") if outcome == "refused" else nullcontext()
+    ):
+        launch(change) if change.startswith("-") else launch(edit=change)
+    assert ("--folder" in capsys.readouterr().err) == (outcome == "warned")
+    assert (Path("saves/experiment.json").read_bytes() == before) == (outcome != "warned")
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from ftruntime.checkpoints._kept import early_ends_in, early_file
-from ftruntime.checkpoints.choice import JobNote
+from ftruntime.checkpoints.job_note import JobNote
 from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.runs import read_run
 from ftruntime.protocol._job_seeds import JobSeeds

@@ -8,7 +8,7 @@ import pytest
 
 from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.runs import read_run
-from ftruntime.launch._begin_with import Record
+from ftruntime.resume.begin_with import Record
 from tests.released import store_843abcd9 as store
 from tests.released.test_stored import forks_with_transformers
 from tests.released.test_stored_4eab3f2 import read_json

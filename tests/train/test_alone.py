@@ -8,6 +8,7 @@ import runpy
 import socket
 import stat
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -59,6 +60,7 @@ def start(tmp_path, monkeypatch):
 
     def run(variables, *ends, argument="", save_every=2, stop=None):
         Path("train.py").write_text(PHASES)
+        vars(threading.main_thread()).pop("_fthsdp_process", None)
         with monkeypatch.context() as patch:
             patch.setattr(sys, "argv", ["train.py", argument])
             for name, value in variables.items():
@@ -224,7 +226,7 @@ def test_two_replicas_continue_from_the_checkpoints_of_one(start, site):
         "print('first sample', seen[0][0][0][0].tolist(), 'of', job.last_update.replicas)"
     )
     (place,) = site.folder.glob("checkpoints-*")
-    site.start(*FTHSDP, "launch", "--replicas=2", f"--checkpoints={place}", "--", "more.py")
+    site.start(*FTHSDP, "launch", "--replicas=2", "--folder=run", f"--checkpoints={place}", "--", "more.py")
     assert site.statuses() == [0], site.output
     samples = torch.randn(64, 4, generator=torch.Generator().manual_seed(1))
     assert all(f"first sample {samples[at].tolist()} of 2" in site.output for at in (16, 20)), site.output

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from ftruntime.protocol.description import Differences
 from ftruntime.protocol.proof import Result, packed_sketch
 from ftruntime.train.admission.baselines import Baseline, Peer, WarmUp, overruled_by
-from ftruntime.train.runs.written_files import outputs_among, was_written
+from ftruntime.train.membership.written_files import outputs_among, was_written
 
 UPGRADED = Differences(surroundings=["torch is 3 and was 2"])
 
@@ -89,7 +89,7 @@ def test_a_matmul_that_misses_the_cpus_breaks_a_tie_unless_all_miss_it():
 
 
 def test_a_file_is_an_output_once_a_process_writes_it_and_not_if_it_is_only_read(tmp_path, monkeypatch):
-    monkeypatch.setattr("ftruntime.train.runs.written_files._written", set())  # earlier tests may fill it
+    monkeypatch.setattr("ftruntime.train.membership.written_files._written", set())  # other tests fill it
     files = written, renamed, read = [tmp_path / name for name in ("a.json", "b.json", "conf/a.json")]
     read.parent.mkdir()
     read.symlink_to(__file__)

@@ -1,4 +1,4 @@
-"""A finished job refuses other rates, warns of other differences, and may be repeated or extended."""
+"""A job in a launcher's folder refuses another experiment, and may be repeated, extended or exported."""
 
 import atexit
 import os
@@ -210,10 +210,10 @@ def test_a_refused_launch_changes_nothing_that_is_stored(replicas, tmp_path, cap
     first, _ = launch()
     before = stored()
     assert launch("--fast", rate=0.2) == launch(lr=lambda step: 0.2) == (None, 0)
-    assert stored() == before
-    assert launch("--output") == (first, 1)
+    assert launch("--output") == launch(seed=2) == (None, 0)
+    assert launch() == (first, 0) and stored() == before
     if replicas == 1:
-        assert launch("--output") == launch(replicas=2, rate=0.2) == (first, 1)
+        assert launch(replicas=2, rate=0.2) == (first, 1)
         assert launch() == (first, 0)
         shutil.rmtree(folder)
         assert launch(rate=0.2) == (None, 0)
@@ -238,3 +238,46 @@ def test_an_extended_job_restarts_although_its_script_changes_weights_before_the
     for until, rate, weight in ((1, 0.1, 0.8), (2, 0.2, 0.9 * 0.6), (3, 0.2, 0.9 * 0.6**2)):
         run_job(partial(main, until, rate), ranks, tmp_path, replicas=1)
         assert float((tmp_path / "model").read_text()) == pytest.approx(weight)
+
+
+@pytest.fixture
+def launch(tmp_path, capfd):
+    """Launches ``--steps N`` and further words, and returns the exported weight, or what a refusal says."""
+
+    def launch(steps, *words, is_default=True, fails=None, given=None):
+        def main():
+            atexit._clear()
+            sys.argv[1:] = ["--steps", str(steps), *words]
+            try:
+                weight = train(steps, stops=fails == "in the loop")
+            except ConfigError:
+                sys.excepthook(*sys.exc_info())
+            assert fails != "in the export"
+            (tmp_path / "model").write_text(str(weight))
+
+        (tmp_path / "model").unlink(missing_ok=True)
+        options = Options(
+            (__file__,), folder=tmp_path / "run", begin_with=given, tries=1, is_default_folder=is_default
+        )
+        has_succeeded = LaunchedJob(options, partial(Forked, main)).run()
+        return round(float((tmp_path / "model").read_text()), 4) if has_succeeded else capfd.readouterr().err
+
+    return launch
+
+
+@pytest.mark.slow
+def test_the_default_folder_continues_an_unfinished_job_of_another_experiment_only_if_it_is_named(launch):
+    assert launch(1, fails="in the loop") == 0.8
+    assert "add --folder" in launch(2, "--penalty", "2")
+    assert launch(2, "--penalty", "2", is_default=False) == 0.64
+
+
+@pytest.mark.slow
+def test_a_finished_job_is_extended_or_exported_but_not_passed_off(launch, tmp_path):
+    assert "AssertionError" in launch(1, "--out", "missing/a.pt", fails="in the export")
+    assert "would train nothing" in launch(1, "--out", "missing/a.pt", "--penalty", "2")
+    assert launch(1, "--out", "b.pt") == 0.8
+    assert "would train nothing" in launch(1, "--out", "c.pt")
+    assert launch(1, "--out", "c.pt", given=next(tmp_path.glob("run/checkpoints/*/step-1-*"))) == 0.8
+    assert "add --folder" in launch(2, "--out", "missing/a.pt", "--penalty", "2")
+    assert launch(2, "--out", "missing/a.pt") == 0.64

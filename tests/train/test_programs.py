@@ -20,10 +20,11 @@ import json, os, sys, torch, fthsdp
 from pathlib import Path
 from torch.utils.data import DataLoader
 
-def train(name, penalty=0.0, rows=torch.ones(64, 1), dies=False):
+def train(name, penalty=0.0, rows=torch.ones(64, 1), dies=False, **more):
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.zeros_(model.weight)
-    job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(rows, 2), save_every=2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    job = fthsdp.Trainer(model, optimizer, DataLoader(rows, 2), save_every=2, **more)
     first = job.step
     for step in job.steps(until=6):
         if dies and step.number == 4:
@@ -64,25 +65,25 @@ def results(site):
     return [json.loads(file.read_text()) for file in sorted(site.folder.glob("result-*"))]
 
 
+APART = {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
+
+
 @pytest.mark.parametrize(
-    ("main", "ranks", "penalties"),
+    ("main", "variables", "ranks", "penalties"),
     [
-        pytest.param("train(task, penalty=(0.0, 1.0)[task])", 1, (0, 1), id="by task"),
-        pytest.param(
-            "if sys.argv[1:]: fthsdp.replica_mesh()\ntrain(task, penalty=float(os.environ['PENALTY']))",
-            1,
-            (0, 1),
-            id="by wrapper",
-        ),
-        pytest.param("fthsdp.job_size(); train(task)", 2, (0, 0), id="one program"),
+        pytest.param("train(task, penalty=(0.0, 1.0)[task])", APART, 1, (0, 1), id="apart"),
+        pytest.param("fthsdp.job_size(); fthsdp.replica_mesh(); train(task)", {}, 2, (0, 0), id="a mesh"),
+        pytest.param("train(task)", {}, 0, (), id="neither"),
+        pytest.param("fthsdp.job_size(); train(task)", {}, 0, (), id="only the size"),
     ],
 )
 @pytest.mark.forks
-def test_the_tasks_of_srun_form_a_replica_only_if_they_are_one_program(site, main, ranks, penalties):
+def test_the_tasks_of_srun_must_say_whether_they_form_a_replica(site, main, variables, ranks, penalties):
     words = command(site, main)
     for task in "01":
-        site.start(*words, **SRUN, SLURM_PROCID=task, SLURM_LOCALID=task, PENALTY=task)
-    assert site.statuses() == [0, 0], site.output
+        site.start(*words, **SRUN, **variables, SLURM_PROCID=task, SLURM_LOCALID=task)
+    assert [bool(status) for status in site.statuses()] == [not ranks] * 2, site.output
+    assert ranks or ("replica_mesh()" in site.output and "RANK=0 WORLD_SIZE=1" in site.output)
     assert results(site) == [[ranks, 0, plain_loop(penalty)] for penalty in penalties]
 
 
@@ -105,7 +106,8 @@ def test_a_requeued_sweep_resumes_each_trial_and_gives_its_model(site):
     main = """
 for penalty in (0, 1, 2):
     if not Path(f"result-{penalty}").exists():
-        train(penalty, penalty, dies=(penalty, os.environ["SLURM_RESTART_COUNT"]) == (1, "0"))
+        dies = (penalty, os.environ["SLURM_RESTART_COUNT"]) == (1, "0")
+        train(penalty, penalty, dies=dies, job=f"penalty-{penalty}")
 """
     for count, status in (("0", 1), ("1", 0)):
         site.start(*command(site, main), SLURM_JOB_ID="7", SLURM_RESTART_COUNT=count)
@@ -114,9 +116,7 @@ for penalty in (0, 1, 2):
 
 
 @pytest.mark.forks
-def test_data_without_a_seed_trains_and_gets_a_warning(site):
+def test_data_without_a_seed_is_refused(site):
     _, script = command(site, "train(os.environ['FTHSDP_REPLICA'], rows=torch.randn(64, 1))")
     site.start(*FTHSDP, "launch", "--replicas=2", "--", script)
-    assert site.statuses() == [0] and "exactly-once data cannot be promised" in site.output, site.output
-    one, other = results(site)
-    assert one[2] == other[2] != 0
+    assert site.statuses() == [1] and "same_data" in site.output and not results(site), site.output

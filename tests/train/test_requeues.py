@@ -125,6 +125,11 @@ ALSO_WHEN_ENDED += ["a timer in the loss", "Hydra and a timer"]
 ALSO_WHEN_ENDED += ["another DATA_DIR", "Hydra and noise of its own"]
 REQUEUES = [(name, "sigterm()") for name in ONE_TRAINER]
 REQUEUES += [(name, end) for name in ALSO_WHEN_ENDED for end in ("job.stop()", "pass")]
+# No fact tells these from a sweep's next trial. So they are refused, or a finished one is trained again.
+OTHER_WEIGHTS = ["a seed from default_rng", "weights from NumPy", "loads its own best.pt"]
+NEED_A_NAME = {(name, "job.stop()"): (2, []) for name in OTHER_WEIGHTS}
+NEED_A_NAME |= {(name, "pass"): (0, ["0"]) for name in (*OTHER_WEIGHTS, "another DATA_DIR")}
+NEED_A_NAME["Hydra and noise of its own", "pass"] = 2, []
 MAINS = {
     "bare": "{}",
     "record": "from torch.distributed.elastic.multiprocessing.errors import record\n"
@@ -190,9 +195,36 @@ def test_a_script_with_one_trainer_continues(python, tmp_path, name, interruptio
     write(tmp_path, **ONE_TRAINER[name] | {"around": MAINS[main]}, interruption=interruption)
     first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5", WANDB_RUN_ID="a", DATA_DIR="node1")
     second = python(tmp_path, **slurm(1), WANDB_RUN_ID="b", DATA_DIR="node2")
+    if outcome := NEED_A_NAME.get((name, interruption)):
+        assert (second.status, second.printed("model") and second.printed("began")) == outcome, second.output
+    else:
+        assert (second.status, second.printed("began")) == (0, [saved_step(first)]), second.output
+
+
+@pytest.mark.parametrize("end", ["job.stop()", "pass"])
+@pytest.mark.parametrize("name", ["weights from NumPy", "Hydra and noise of its own"])
+def test_a_name_keeps_an_ended_job_that_no_step_can_prove(python, tmp_path, name, end):
+    write(tmp_path, **ONE_TRAINER[name], interruption=end, more="job='mine'")
+    first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
+    second = python(tmp_path, **slurm(1))
     assert (second.status, second.printed("began")) == (0, [saved_step(first)]), second.output
-    if interruption == "pass":
-        assert re.search(r"WARNING.*step-8-.*job=", second.output), "it names the finished job that it takes"
+
+
+def test_new_pods_and_a_new_date_continue_but_an_edit_does_not(python, tmp_path):
+    write(tmp_path, before="import helper", loss="helper.SCALE * " + LOSS)
+    (tmp_path / "helper.py").write_text("SCALE = 1")
+    first = python(tmp_path, "monday", SLURM_STEPS_LEFT="1")
+    second = python(tmp_path, "monday", **slurm(0), SLURM_STEPS_LEFT="1")
+    third = python(tmp_path, "tuesday", **slurm(1), SLURM_STEPS_LEFT="1")
+    assert second.printed("began") + third.printed("began") == [saved_step(first), saved_step(second)]
+    (tmp_path / "helper.py").write_text("SCALE = 22")
+    before = {path: path.read_bytes() for path in tmp_path.glob("checkpoints-*/**/*") if path.is_file()}
+    refused = python(tmp_path, "tuesday", **slurm(2))
+    assert refused.status == 2 and re.search("helper.py.*BEGIN_WITH.*FTHSDP_CHECKPOINTS", refused.output)
+    assert before == {
+        path: path.read_bytes() for path in tmp_path.glob("checkpoints-*/**/*") if path.is_file()
+    }
+    assert python(tmp_path, "tuesday").printed("began") == ["0"]
 
 
 HABITS = {
@@ -215,9 +247,10 @@ HABITS = {
 def test_one_trainer_gets_the_undisturbed_model_however_its_loop_has_ended(python, tmp_path, habit, end):
     calm = python(write(tmp_path / "calm", **HABITS[habit]))
     python(write(tmp_path, **HABITS[habit], interruption=end), **slurm(0), SLURM_STEPS_LEFT="5")
-    assert len(list(tmp_path.glob("checkpoints-*/*"))) == 2, "only the job's note lies beside its run"
     second = python(tmp_path, **slurm(1))
-    began = {"job.stop()": "5", "pass": "8"}.get(end, "4")
+    began = {"job.stop()": "5", "pass": "8" if "named" in habit else "0"}.get(
+        end, "4"
+    )  # no step shows a hook
     assert (second.status, second.printed("began")) == (0, [began]), second.output
     assert second.printed("model") == calm.printed("model")
 
@@ -243,15 +276,16 @@ def test_each_trial_of_a_sweep_goes_on_with_its_own_job(python, tmp_path, name, 
     second = python(
         tmp_path, *arguments, **slurm(1) if way == "requeue" else slurm(0, 8) | {way: str(newest)}
     )
-    assert second.printed("began") == [*["8"] * finished, saved_step(first), "0", "0"][:3], second.output
+    end = "0" if "teacher" in name and way == "requeue" else "8"  # no step shows a hook
+    assert second.printed("began") == [*[end] * finished, saved_step(first), "0", "0"][:3], second.output
     assert second.printed("model") == calm.printed("model")
 
 
 @pytest.mark.parametrize(
     ("loop", "finished", "began"),
     [
-        ("for seed in seeds:", [123456], "0"),
-        ("while seeds:\n    seed = seeds.pop() % 10", [123456], "4"),  # docs/limits.md
+        ("for seed in seeds:", [123456], None),
+        ("while seeds:\n    seed = seeds.pop() % 10", [123456], None),
         ("while seeds:\n    seed = seeds.pop() % 10", [123456, 123457], "0"),
     ],
     ids=["for", "while, between its first two", "while, later"],
@@ -262,8 +296,8 @@ def test_a_trial_that_has_ended_with_break_is_not_the_next_seeds(python, tmp_pat
     python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
     (tmp_path / "done").touch()
     second = python(tmp_path, **slurm(1))
-    assert (second.status, second.printed("began")) == (0, [began]), second.output
-    assert began == "0" or re.search("WARNING.*step-4-.*the seed.*job=", second.output), second.output
+    assert (second.status, second.printed("began")) == ((0, [began]) if began else (2, [])), second.output
+    assert began or re.search("step-4-.*the seed.*job=", second.output), second.output
 
 
 TENSORS = "for p in torch.tensor([1.0, 2.0]):\n{}"
@@ -287,7 +321,7 @@ def test_an_unreadable_trial_after_a_break_stops_until_it_is_named(python, tmp_p
 
 @pytest.mark.parametrize(
     ("parts", "interruption"),
-    [({"around": TENSORS}, "sigterm()"), (NUMPY, "break"), (HYDRA | NUMPY, "raise OSError")],
+    [({"around": TENSORS}, "sigterm()"), ({}, "break"), (HYDRA | NUMPY, "raise OSError")],
 )
 def test_a_preempted_trial_or_one_trainer_after_a_break_continues(python, tmp_path, parts, interruption):
     python(write(tmp_path, **parts, interruption=interruption), **slurm(0), SLURM_STEPS_LEFT="5")
@@ -324,12 +358,13 @@ def test_hydras_third_trial_stops_or_begins_anew_however_the_others_have_ended(
 
 
 @pytest.mark.parametrize("end", ["break", "job.stop()", "pass"])
-def test_a_second_trial_that_was_never_seen_is_warned_that_it_takes_the_first(python, tmp_path, end):
+def test_a_second_trial_that_was_never_seen_does_not_take_the_first(python, tmp_path, end):
     write(tmp_path, **PASSES_OVER | DIFFERENCES["a late penalty"], interruption=end)
     python(tmp_path, "-m", "+p=1,2", **slurm(0), SLURM_STEPS_LEFT="5")
     (run,) = tmp_path.glob("checkpoints-*/*/initial")
     second = python(tmp_path, "-m", "+p=1,2", **slurm(1))
-    assert re.search(rf"WARNING.*{run.parent.name}/step-.*job=", second.output), second.output
+    assert second.status and not second.printed("model"), second.output
+    assert re.search(rf"{run.parent.name}/step-.*% apart.*job=", second.output), second.output
 
 
 @pytest.mark.parametrize("save_every", ["3", "100"])
@@ -402,7 +437,7 @@ ALIKE = {
         ("map", "pass", "100"),
         ("map under record", "pass", "3"),
         ("Hydra", "break", "3"),
-        ("Hydra", "pass", "100, job='all'"),
+        ("Hydra", "pass", "100"),
     ],
 )
 def test_trials_that_differ_only_in_their_last_step_are_told_apart(python, tmp_path, loop, end, save_every):
@@ -459,16 +494,18 @@ def test_the_third_process_of_a_grid_does_not_take_the_first_model(python, tmp_p
     first = run_trial(python, write(tmp_path, **OF_GRID | HIDDEN[name]), 0, **slurm(0))
     run_trial(python, tmp_path, 1, **slurm(0), SLURM_STEPS_LEFT=steps)
     third = run_trial(python, tmp_path, 2, **slurm(1))
-    assert third.printed("model") == calm.printed("model") != first.printed("model"), third.output
+    assert calm.printed("model") != first.printed("model")
+    if name == "a hook":
+        assert third.printed("model") == calm.printed("model"), third.output
+    else:
+        assert (third.status, third.printed("model")) == (2, []) and "% apart" in third.output, third.output
 
 
-def test_trials_with_a_process_each_repeat_only_the_first_and_only_once(python, tmp_path):
+def test_trials_with_a_process_each_repeat_nothing(python, tmp_path):
     first = run_trial(python, write(tmp_path, **OF_GRID), 0, **slurm(0))
     (kept,) = tmp_path.glob("checkpoints-*/*/step-8-*")
     second = run_trial(python, tmp_path, 1, **slurm(0), SLURM_STEPS_LEFT="5")
-    repeated = run_trial(python, tmp_path, 0, **slurm(1), SLURM_STEPS_LEFT="3")
-    assert re.search(f"WARNING.*{kept.name}.*job=", repeated.output), repeated.output
-    for requeues, began in [(2, [saved_step(repeated), saved_step(second)]), (3, ["8", "8"])]:
+    for requeues, began in [(1, ["8", saved_step(second)]), (2, ["8", "8"])]:
         trials = [run_trial(python, tmp_path, number, **slurm(requeues)) for number in (0, 1)]
         assert [(one.status, *one.printed("began")) for one in trials] == [(0, step) for step in began]
         assert trials[0].printed("model") == first.printed("model")
@@ -480,7 +517,7 @@ def test_a_sweep_that_starts_a_worker_for_each_trial_gets_its_models_again(pytho
     around = "import multiprocessing, threading\ndef train(lr):\n{}\nfor lr in (0.01, 0.02):\n"
     around += f"    trial = {worker}(target=train, args=[lr]); trial.start(); trial.join()"
     first, second = (python(write(tmp_path, around, lr="lr"), **slurm(requeues)) for requeues in (0, 1))
-    assert second.printed("began") == ["8" if "Thread" in worker else "0", "8"], second.output
+    assert second.printed("began") == ["8", "8"], second.output
     assert second.printed("model") == first.printed("model")
 
 
@@ -532,10 +569,9 @@ def test_two_stages_under_a_decorator_repeat_nothing(python, tmp_path):
     assert (second.status, second.printed("began")) == (0, ["8", saved_step(first)]), second.output
 
 
-@pytest.mark.parametrize("main", ["record", "click", "Hydra"])
-def test_one_trainer_under_a_decorator_copies_no_weights(python, tmp_path, main):
+def test_a_trainer_with_a_name_copies_no_weights(python, tmp_path):
     trap = "import ftruntime.train.admission._repeated_step as module; del module.copy_weights"
-    ended = python(write(tmp_path, MAINS[main], before=trap), **slurm(0))
+    ended = python(write(tmp_path, before=trap, more="job='mine'"), **slurm(0))
     assert ended.status == 0, ended.output
 
 
@@ -546,7 +582,7 @@ def test_a_trial_stores_large_frozen_weights_only_if_they_change(python, tmp_pat
     python(write(tmp_path, TENSORS, model=model, lr="float(p) / 99", more=hook, save_every="100"), **slurm(0))
     assert [file.stat().st_size > 640_000 for file in tmp_path.glob("*/trial-*/*")] == [is_teacher] * 2
     second = python(tmp_path, **slurm(1))
-    assert (second.status, second.printed("began")) == (0, ["8", "8"]), second.output
+    assert (second.status, second.printed("began")) == (0, ["0" if is_teacher else "8"] * 2), second.output
     assert "has not tested" not in second.output
 
 
@@ -563,13 +599,14 @@ def test_alike_trials_whose_recorded_step_is_damaged_lose_nothing_by_the_remedy(
     assert second.printed("model") == calm.printed("model")
 
 
-def test_a_sweep_outside_slurm_can_follow_the_printed_remedy_twice(python, tmp_path):
-    parts = SWEEPS["seeds"][0] | {"body": "if 'SLURM_CANCELLED' in os.environ: os._exit(1)"}
-    calm = python(write(tmp_path / "calm", **parts))
-    ended = python(write(tmp_path, **parts), SLURM_STEPS_LEFT="13")
+@pytest.mark.parametrize("names_newest", [False, True])
+def test_a_sweep_outside_slurm_continues_twice(python, tmp_path, names_newest):
+    calm = python(write(tmp_path / "calm", **SWEEPS["seeds"][0]))
+    ended = python(write(tmp_path, **SWEEPS["seeds"][0]), SLURM_STEPS_LEFT="13")
     for steps in ("8", "-1"):
-        remedy = dict(re.findall(r"set (FTHSDP_\w+)=(\S+)", python(tmp_path, SLURM_CANCELLED="1").output))
-        saved, ended = saved_step(ended), python(tmp_path, SLURM_STEPS_LEFT=steps, **remedy)
+        newest = max(tmp_path.glob("checkpoints-*/*/step-*/recorded.json"), key=os.path.getmtime).parent
+        given = str(newest) * names_newest
+        saved, ended = saved_step(ended), python(tmp_path, SLURM_STEPS_LEFT=steps, FTHSDP_BEGIN_WITH=given)
     assert ended.printed("began") == ["8", "8", saved], ended.output
     assert ended.printed("model") == calm.printed("model")
 

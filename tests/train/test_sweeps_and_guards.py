@@ -1,4 +1,4 @@
-"""No trial of a requeued sweep gets another's model unwarned, and the guards spare sound loops."""
+"""No trial of a requeued sweep gets another's model, and the guards spare sound loops."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .forked_scripts import FORKS, run_script, slurm
 pytestmark = [pytest.mark.slow, FORKS]
 # It passes over finished trials. The first start ends inside the second trial, or just before it.
 SWEEP = """
-import os, sys, types, numpy, torch, fthsdp
+import os, sys, torch, fthsdp
 from pathlib import Path
 from torch.utils.data import DataLoader
 
@@ -37,22 +37,12 @@ def train(cfg):
 """
 QUEUE = "todo = [{'p': 1.0}, {'p': 0.0}]\nwhile todo: train(todo.pop())"
 # For each spelling, how the loss reads its penalty, and the loop over the trials.
-READABLE = {
+SPELLINGS = {
     "for over numbers": ("cfg", "for p in (0.0, 1.0): train(p)"),
-    "for over dicts": ("cfg['p']", "for c in [{'p': 0.0}, {'p': 1.0}]: train(c)"),
     "two calls": ("cfg", "train(0.0)\ntrain(1.0)"),
-    "while, with an item": ("cfg['p']", QUEUE),
-    "map over namespaces": ("cfg.p", "list(map(train, [types.SimpleNamespace(p=p) for p in (0.0, 1.0)]))"),
-    "numpy.linspace": ("float(cfg)", "for p in numpy.linspace(0, 1, 2): train(p)"),
-}
-UNREADABLE = {
-    "while, with get": ("cfg.get('p')", QUEUE),
+    "while": ("cfg['p']", QUEUE),
     "torch.linspace": ("cfg", "for p in torch.linspace(0, 1, 2): train(p)"),
-    "OmegaConf": (
-        "cfg.p",
-        "import omegaconf\nfor c in omegaconf.OmegaConf.create([{'p': 0}, {'p': 1}]): train(c)",
-    ),
-    "installed": READABLE["for over numbers"],
+    "installed": ("cfg", "for p in (0.0, 1.0): train(p)"),
     "Hydra": ("cfg.p", "import hydra\nsys.argv += ['-m', '+p=0,1']\nhydra.main(version_base=None)(train)()"),
 }
 SAVED_STEP = {"inside": "4", "between": "0"}
@@ -64,7 +54,7 @@ def python():
 
 
 def write_sweep(folder, spelling, more=""):
-    penalty, loop = (READABLE | UNREADABLE)[spelling]
+    penalty, loop = SPELLINGS[spelling]
     text = SWEEP.format(penalty=penalty, more=more) + loop
     if spelling == "installed":
         (folder / "site-packages").mkdir(exist_ok=True)
@@ -82,43 +72,46 @@ def assert_second_trial_is_right(folder, ended, began):
 
 
 @pytest.mark.parametrize("moment", SAVED_STEP)
-@pytest.mark.parametrize("spelling", READABLE | UNREADABLE)
-def test_a_trial_with_a_readable_value_or_a_name_gets_its_own_model(python, tmp_path, spelling, moment):
-    write_sweep(tmp_path, spelling, "" if spelling in READABLE else "job=name")
+@pytest.mark.parametrize("spelling", ["for over numbers", "Hydra"])
+def test_a_trial_with_a_name_gets_its_own_model(python, tmp_path, spelling, moment):
+    write_sweep(tmp_path, spelling, "job=name")
     python(tmp_path, **slurm(0), SLURM_ENDS=moment)
     assert_second_trial_is_right(tmp_path, python(tmp_path, **slurm(1)), SAVED_STEP[moment])
 
 
-UNNAMED = [(name, "") for name in UNREADABLE]
-UNNAMED += [("torch.linspace", "job='all'"), ("torch.linspace", "warm_up=False")]
+@pytest.mark.parametrize("moment", SAVED_STEP)
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_a_trial_without_a_name_is_refused_with_a_remedy_that_works(python, tmp_path, spelling, moment):
+    write_sweep(tmp_path, spelling)
+    python(tmp_path, **slurm(0), SLURM_ENDS=moment)
+    refused = python(tmp_path, **slurm(1))
+    assert refused.status and "job=" in refused.output and not (tmp_path / "trial-1").exists(), refused.output
+    given = re.search(r"FTHSDP_BEGIN_WITH=([^\s;]+)", refused.output)[1] if moment == "inside" else ""
+    write_sweep(tmp_path, spelling, "job=name")
+    ended = python(tmp_path, **slurm(0, job=8), FTHSDP_BEGIN_WITH=given)
+    assert_second_trial_is_right(tmp_path, ended, SAVED_STEP[moment])
 
 
-@pytest.mark.parametrize(("spelling", "more"), UNNAMED)
-def test_any_other_trial_is_warned_if_only_the_first_was_seen(python, tmp_path, spelling, more):
-    """Nothing tells this from a script with one Trainer (docs/limits.md)."""
-    write_sweep(tmp_path, spelling, more)
+@pytest.mark.parametrize("more", ["job='all'", "warm_up=False"])
+def test_alike_trials_that_repeat_no_step_are_refused(python, tmp_path, more):
+    write_sweep(tmp_path, "torch.linspace", more)
+    python(tmp_path, **slurm(0), SLURM_ENDS="inside")
+    refused = python(tmp_path, **slurm(1))
+    assert refused.status == 2 and re.search("step-6-.*BEGIN_WITH.*job=", refused.output), refused.output
+
+
+def test_a_second_trial_that_can_repeat_no_step_begins_anew(python, tmp_path):
+    write_sweep(tmp_path, "torch.linspace", "warm_up=False")
+    python(tmp_path, **slurm(0), SLURM_ENDS="between")
+    assert_second_trial_is_right(tmp_path, python(tmp_path, **slurm(1)), "0")
+
+
+def test_a_second_trial_with_the_name_of_the_first_is_warned(python, tmp_path):
+    """The name is taken for a fact (docs/limits.md)."""
+    write_sweep(tmp_path, "torch.linspace", "job='all'")
     python(tmp_path, **slurm(0), SLURM_ENDS="between")
     warned = python(tmp_path, **slurm(1))
     assert re.search("WARNING.*step-6-.*job=", warned.output), warned.output
-    (tmp_path / "trial-1").unlink()
-    write_sweep(tmp_path, spelling, "job=name")
-    assert_second_trial_is_right(tmp_path, python(tmp_path, **slurm(2)), "0")
-
-
-@pytest.mark.parametrize(("spelling", "more"), UNNAMED)
-def test_any_other_trial_stops_with_a_remedy_that_works(python, tmp_path, spelling, more):
-    write_sweep(tmp_path, spelling, more)
-    python(tmp_path, **slurm(0), SLURM_ENDS="inside")
-    refused = python(tmp_path, **slurm(1))
-    assert refused.status and re.search("step-6-.*job=.*FTHSDP_BEGIN_WITH", refused.output), refused.output
-    assert not (tmp_path / "trial-1").exists()
-    if "warm_up" not in more:  # only a gradient shows that trials are passed over
-        unfinished = re.search(r"checkpoints-\S+/step-4-[\w-]+", refused.output)[0]
-        ended = python(tmp_path, **slurm(0, job=8), FTHSDP_BEGIN_WITH=unfinished)
-        assert_second_trial_is_right(tmp_path, ended, "4")
-    else:
-        write_sweep(tmp_path, spelling, "job=name")
-        assert_second_trial_is_right(tmp_path, python(tmp_path, **slurm(2)), "0")
 
 
 LOOP = """

@@ -70,6 +70,7 @@ class JobSpec(msgspec.Struct, frozen=True):
     max_restarts: int | None = None
     torchrun: Torchrun | None = None
     save_records: str = ""  # the folder in which ranks record the script's saves, with --resume
+    launch: str = ""  # its name and ``Environment.folder_facts``, with commas between
 
     @property
     def is_plain(self) -> bool:
@@ -132,6 +133,7 @@ def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:
         **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
         "FTHSDP_JOB": job.name,
         "FTHSDP_JOB_ID": job.job_id,
+        "_FTHSDP_LAUNCH": job.launch,
         "FTHSDP_REPLICAS": str(job.replicas),
         **({"FTHSDP_MIN_REPLICAS": str(job.min_replicas)} if job.min_replicas else {}),
         "FTHSDP_STORE": job.store,

@@ -86,7 +86,7 @@ class LibraryImports:
         self._libraries = libraries
         self._home = home_of(command)
         self._program = command[1].partition(".")[0] if command[0] == "-m" else ""
-        self._seen: set[str] = set()
+        self.seen: set[str] = set()
         self._own_files = 0
         self._installed_files = Counter[str]()
         self._changers: set[str] = set()  # installed packages with such a function
@@ -115,9 +115,9 @@ class LibraryImports:
     def _search_file(self, file: str, package: str, found: list[str] | None) -> None:
         """Scan ``file`` for environment changes, and append its library imports to ``found``. For a file of
         an installed package, ``found`` is None and no imports are collected."""
-        if file in self._seen or not self.complete:
+        if file in self.seen or not self.complete:
             return
-        self._seen.add(file)
+        self.seen.add(file)
         self._own_files += found is not None
         try:
             stat = os.stat(file)
@@ -207,7 +207,7 @@ class LibraryImports:
         top = name.partition(".")[0]
         for spec in () if top in sys.stdlib_module_names else _specs(name, [str(self._home), *sys.path]):
             file = spec.origin or ""
-            if not file.endswith(".py") or file in self._seen:
+            if not file.endswith(".py") or file in self.seen:
                 continue
             if "-packages/" not in file or is_program or top == self._program:
                 self._search_file(file, spec.parent or "", found)
@@ -234,6 +234,13 @@ class _AllImports(_PastChanges):
         if found is None:  # an installed package may make the Trainer
             self._at_top += [f"import {getattr(node, 'module', None) or one.name}" for one in node.names]
         super()._follow(node, package, found)
+
+
+def own_files(command: Sequence[str]) -> list[Path]:
+    """Return the source files of the program ``command`` that are not installed."""
+    command = command[command[0] == "-u" :]
+    seen = () if list(command) in ([], ["-m"]) else _AllImports(command).seen
+    return sorted(Path(file) for file in seen if "-packages/" not in file)
 
 
 def imports_fthsdp(command: Sequence[str]) -> bool:

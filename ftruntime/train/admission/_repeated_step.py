@@ -1,33 +1,26 @@
-"""Tests whether the restart of a sweep without a launcher computes the gradient of the job that it has taken.
+"""Tests whether a restart without a launcher computes the gradient of the ended job that it has taken.
 
-Two trials may differ only in their loss, which no Trainer is given, and a script may or may not skip its
-finished trials. So a job notes a sketch of one gradient, and a restart that has seen a second Trainer repeats
-that step as a warm-up.
+Two trials may differ only in their loss, which no Trainer is given, and a script may skip its finished
+trials. So a job without a name notes a sketch of one gradient, and a restart repeats that step as a warm-up.
 
-The step should be late: a penalty may vanish at the initial weights, or be switched on later. Nothing
-announces a ``break``, so a trial takes such a step at growing distances, and holds its weights in host
-memory. They are stored only once there is a second Trainer. Until then the note has the gradient of the
-warm-up, whose weights are in a checkpoint anyway.
+The step is late, since a penalty may vanish at the initial weights or be switched on later. Nothing announces
+a ``break``, so a job takes such a step at growing distances, and holds its weights in host memory until then.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Generator, Iterator, Sequence
-from functools import partial
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 from torch import Tensor
 
 from ftruntime.checkpoints.catalogue import BadCheckpoint, write_shard
-from ftruntime.checkpoints.choice import HookEffect, RecordedStep
-from ftruntime.checkpoints.jobs import job_note
+from ftruntime.checkpoints.job_note import HookEffect, RecordedStep
 from ftruntime.checkpoints.object_path import location
 from ftruntime.driver import Work
 from ftruntime.driver.device.rank_state import RankState
-from ftruntime.driver.worker import Purpose
 from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.description import Differences
@@ -52,37 +45,25 @@ BYTES_PER_STEP: Final = 16 << 20  # at most so much is copied on average
 
 
 class StepRecorder:
-    """Records a step of a start that begins from the checkpoint ``origin``, and ends at ``until`` or earlier.
-    All ranks use it together."""
+    """Records a step of a start that ends at step ``last`` or earlier. All ranks use it together."""
 
-    def __init__(self, standalone: Standalone, trainee: TorchTrainee, origin: Path, until: int) -> None:
+    def __init__(self, standalone: Standalone, trainee: TorchTrainee, position: int, last: int) -> None:
         self._standalone = standalone
-        self._position = environment(standalone.variables).position
+        self._position = position
         self._trainee = trainee
-        self._origin = origin
-        self._until = until
-        self._steps = self._next = self._least_distance = 0
+        self._last = last
+        self._steps = self._next = 0
         self._is_due = False
-        self._warm_up: Result | None = None
         self._late: tuple[Result, Bytes] | None = None
         self._hooks = HookEffect.NONE
-        if standalone.begun.copies_weights:
-            size = sum(map(len, weight_views(trainee, with_frozen=False).values()))
-            self._least_distance = largest(size) // BYTES_PER_STEP
-            trainee.around_hook = self._around_hook
+        size = sum(map(len, weight_views(trainee, with_frozen=False).values()))
+        self._least_distance = largest(size) // BYTES_PER_STEP
+        trainee.around_hook = self._around_hook
 
     def watching(self, work: Work) -> Iterator[Work]:
-        """Yield ``work``, and record it if that is due."""
-        if work.purpose is Purpose.STEP and self._standalone.begun.copies_weights:
-            yield from self._watching_step(work)
-        elif work.purpose is Purpose.WARM_UP and self._warm_up is None:
-            self._warm_up = yield from _sketched(work)
-        else:
-            yield work
-
-    def _watching_step(self, work: Work) -> Iterator[Work]:
+        """Yield the step ``work``, and record it if that is due."""
         self._steps += 1
-        self._is_due = self._steps > self._next or work.step + 1 == self._until
+        self._is_due = self._steps > self._next or work.step + 1 == self._last
         if not self._is_due:
             yield work
             return
@@ -94,17 +75,15 @@ class StepRecorder:
 
     def close(self, keeps_step: bool) -> None:
         """End the recording when the loop has ended. This needs no other rank."""
-        standalone = self._standalone
-        late, self._late = self._late, None
-        if not keeps_step:
-            return
-        if self._warm_up is not None:
-            standalone.remember(RecordedStep(self._warm_up, self._hooks, checkpoint=str(self._origin)))
-        if late is not None:
-            gradient, weights = late
-            folder = f"{standalone.begun.place.rstrip('/')}/trial-{standalone.begun.job_id}"
-            step = RecordedStep(gradient, self._hooks, folder=folder, has_table=True)
-            standalone.at_second_trainer(partial(_store, standalone, step, weights, self._position))
+        begun, late, self._late = self._standalone.begun, self._late, None
+        if late is not None and keeps_step:
+            folder = f"{begun.place.rstrip('/')}/trial-{begun.job_id}"
+            step = RecordedStep(late[0], self._hooks, folder=folder, has_table=True)
+            try:
+                write_shard(file_of(step, self._position), late[1].data)
+                self._standalone.note(step=step)
+            except OSError as error:
+                say(f"{folder} cannot be written ({error}), so a restart may not recognise this job")
 
     @contextlib.contextmanager
     def _around_hook(self) -> Iterator[None]:
@@ -186,11 +165,8 @@ class StepTest:
         if own.is_erratic:
             self._cannot_test("the script computes another gradient each time for the same samples")
         elif mismatch := own.mismatch(of_job, MAYBE_EDITED):
-            checkpoint = self._standalone.begun.begin_with
-            self._standalone.refuse(
-                f"its gradient is {100 * mismatch.distance:.3g}% apart from that of {checkpoint}",
-                is_other_trial=True,
-            )
+            why = f"its gradient is {100 * mismatch.distance:.3g}% apart from that job's"
+            raise self._standalone.refusal(why, is_other=True)
 
     def _repeating(self, work: Work) -> Generator[Work, None, Result]:
         recorded = self._step.gradient
@@ -201,7 +177,7 @@ class StepTest:
 
     def _cannot_test(self, why: str) -> None:
         if self._standalone.begun.needs_proof:
-            self._standalone.refuse(why)
+            raise self._standalone.refusal(why)
         if not self._me.position:
             say(f"this restart has not tested whose job it continues, since {why}")
 
@@ -216,14 +192,3 @@ def _sketched(work: Work) -> Generator[Work, None, Result]:
 def _is_usable(gradient: Result) -> bool:
     """Whether ``gradient`` is finite, and has samples."""
     return any(map(any, gradient.sketch))
-
-
-def _store(standalone: Standalone, step: RecordedStep, weights: Bytes, position: int) -> None:
-    begun = standalone.begun
-    try:
-        # Since the loop has ended, the script may have deleted the job or changed its working directory.
-        if job_note(location(begun.place), begun.job_id) is not None:
-            write_shard(file_of(step, position), weights.data)
-            standalone.amend(step=step)
-    except OSError as error:
-        say(f"{step.folder} cannot be written ({error}), so a restart may not recognise this job")

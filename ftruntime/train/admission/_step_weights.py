@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from ftruntime.checkpoints.catalogue import BadCheckpoint, read_shard
-from ftruntime.checkpoints.choice import RecordedStep
+from ftruntime.checkpoints.job_note import RecordedStep
 from ftruntime.checkpoints.object_path import location
 from ftruntime.driver.compute_memory import block_check
 from ftruntime.memory import Bytes

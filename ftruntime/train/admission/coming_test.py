@@ -9,7 +9,7 @@ from ftruntime.protocol.proof import Proof
 from ftruntime.protocol.vetting import to_be_compared
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.model.replica_collectives import of_first_rank
-from ftruntime.train.runs.resumption import QUIET_S
+from ftruntime.train.runs.found import QUIET_S
 from ftruntime.train.start_up import Entry
 
 

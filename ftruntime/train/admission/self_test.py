@@ -43,7 +43,8 @@ from ftruntime.train.model.replica_collectives import (
     largest_each,
     of_first_rank,
 )
-from ftruntime.train.runs.resumption import QUIET_S, Resumption
+from ftruntime.train.runs.found import QUIET_S
+from ftruntime.train.runs.resumption import Resumed
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .baselines import Baseline, Mismatch, Peer, WarmUp, overruled_by
@@ -71,27 +72,33 @@ class SelfTest:
     """
 
     def __init__(
-        self, me: Environment, folder: Path, trainee: TorchTrainee, body: Body, resumption: Resumption
+        self,
+        me: Environment,
+        folder: Path,
+        trainee: TorchTrainee,
+        body: Body,
+        resumed: Resumed,
+        description: bytes,
     ) -> None:
         self._me = me
         self._folder = folder / "baselines"
         self._trainee = trainee
         self._body = body
-        self._resumption = resumption
+        self.resumed = resumed  # it may have to load the initial state
+        self._description = description
         self._passes: list[list[Result]] = []
         self._verdicts: dict[int, bool] = {}  # of ``_reproduces``, by the number of passes
         self._error = ""
         self._is_over = False
         self._own = self._read(me.replica)
         # A seeded script has made the initial state itself, which saves reading it.
-        if resumption.stateless and self._can_go_on():
+        if resumed.loaded.stateless and self._can_go_on():
             frozen = trainee.frozen_weights.parts
             differs, has_frozen = largest_each(self._own.state != self._state(), bool(frozen))
-            if differs:
-                if not resumption.load_initial_state():
-                    self._error = "the job's initial state cannot be read"
-            elif has_frozen:
-                resumption.load_initial_state()  # compares checksums, so that pauses need not copy them
+            if differs or has_frozen:  # it compares their checksums, so that pauses need not copy them
+                self.resumed = resumed.with_initial_state(needed=False)
+            if differs and not self.resumed.loaded.has_initial:
+                self._error = "the job's initial state cannot be read"
 
     def watching(self, work: Work) -> Iterator[Work]:
         """Yield the warm-up ``work``, and keep its fingerprints."""
@@ -120,10 +127,10 @@ class SelfTest:
         pending = None if self._reproduces() else WarmUp(self._passes)
         state = self._own.state if self._trainee.content.optimizer.unread else self._state()
         self._write(replace(self._own, state=state, pending=pending))
-        job = self._resumption.found
+        job = self.resumed.found
         if not (self._can_go_on() and job.running):
             return
-        found = compared(self._resumption.description, packed(job.run) if job.run else b"")
+        found = compared(self._description, packed(job.run) if job.run else b"")
         if pending is None and not found.surroundings:
             self._admit()
             return
@@ -150,14 +157,14 @@ class SelfTest:
 
     def _has_trained(self, head: Head) -> bool:
         """Return whether the job has committed a step since this process first looked."""
-        then = self._resumption.found.head if self._resumption.joins else None
+        then = self.resumed.found.head if self.resumed.joins else None
         return head.end.step > (self._driver.config.origin.step if then is None else then.end.step)
 
     def _peers(self, plan: Plan, records: Sequence[Record]) -> dict[Replica, Differences]:
         tested = [r for r in records if r.member in plan.contributors and r.proof and r.layout is None]
         others = sorted((r.member.replica, r.description) for r in tested)
         others = [other for other in others if other[0] != self._me.replica][:MOST_PEERS]
-        return {replica: compared(self._resumption.description, theirs) for replica, theirs in others}
+        return {replica: compared(self._description, theirs) for replica, theirs in others}
 
     def _decide(self, replicas: dict[Replica, Differences], is_late: bool) -> None:
         me = self._me
@@ -205,7 +212,7 @@ class SelfTest:
         hosts = {position: host for position, (first, *_, host) in wrong.items() if first.stage == stage}
         causes = [*found.conflicts, *found.samples, *found.edits, *found.surroundings]
         where = some([f"{position} on {host}" for position, host in hosts.items()])
-        tensor = part_name(self._resumption.description, part) if stage else ""
+        tensor = part_name(self._description, part) if stage else ""
         reason = (
             f"it is not admitted: in the warm-up of rank {where}, {STAGES[stage]} are {100 * distance:.3g}% "
             f"apart{tensor} from replica {other}'s; {'; '.join(causes or [HOST])}"
@@ -254,7 +261,7 @@ class SelfTest:
 
     def _in_time(self, act: Callable[[], Baseline | None]) -> Baseline | None:
         # When the whole job starts, all ranks use the storage at once, and no training waits for them.
-        seconds = JOIN_S if self._resumption.job_is_running else CALL_S
+        seconds = JOIN_S if self.resumed.found.running else CALL_S
         try:
             return None if self._error else within(seconds, act)
         except OSError as error:

@@ -1,4 +1,4 @@
-"""Checks that all hosts of a replica write their shards into the same folder (checkpoints/README.md)."""
+"""Checks that all hosts of a job write their checkpoints into the same folder (checkpoints/README.md)."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import os
 import secrets
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -13,8 +14,9 @@ import torch.distributed as dist
 
 from ftruntime.checkpoints.catalogue import sums_of
 from ftruntime.checkpoints.deadline import JOIN_S, within
+from ftruntime.checkpoints.runs import NOTED_REPLICAS
 from ftruntime.observe import say
-from ftruntime.train.membership.failure_report import MisfitError
+from ftruntime.train.membership.failure_report import MisfitError, job_refusal
 from ftruntime.train.model.replica_collectives import distinct, first_given, largest, of_first_rank
 
 LATE_S: Final = 90.0  # by default, NFS and mounted buckets cache a folder's entries for up to 60 s
@@ -48,6 +50,29 @@ def refuse_unshared(place: Path, position: int) -> bool:
             with contextlib.suppress(OSError):
                 within(JOIN_S, (place / name).unlink)
     return is_late
+
+
+class OtherReplicas:
+    """Looks in the ``folder`` of a new job for the notes that ``others`` have written before they trained its
+    first step with this replica. Nothing waits for a note, since the other replicas would time out."""
+
+    def __init__(self, folder: Path, others: Iterable[int]) -> None:
+        self._folder = folder
+        self._others = [other for other in others if other in NOTED_REPLICAS]
+        self._first_s = self._next_s = time.monotonic()
+
+    def check(self) -> None:
+        """Raise MisfitError if this host has seen none of them for too long."""
+        if not (others := self._others) or (now_s := time.monotonic()) < self._next_s:
+            return
+        self._next_s = now_s + FIRST_POLL_S
+        if not all(_is_absent(self._folder / f"weights-{other}.json") for other in others):
+            self._others = []
+        elif now_s >= self._first_s + LATE_S:
+            raise job_refusal(
+                f"this host does not see what replica {others[0]} writes in {self._folder.parent}, even "
+                f"after {LATE_S:g} s, so each would have only some of the checkpoints: {REMEDY}"
+            )
 
 
 def lack_of_files(draft: Path, writers: int, position: int, group: dist.ProcessGroup | None) -> str:

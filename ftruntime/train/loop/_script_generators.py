@@ -12,7 +12,7 @@ from typing import Final
 
 import torch
 
-from ftruntime.train.membership.script_inputs import SYSTEM_SEED
+from ftruntime.protocol.description import SYSTEM_SEED
 from ftruntime.train.state.seeds import saved_random_state
 
 from .steps import Steps

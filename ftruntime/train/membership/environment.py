@@ -36,6 +36,8 @@ class Environment(msgspec.Struct, frozen=True):
     missing:          positions without a GPU; ``position`` and ``ranks`` then count the remaining processes
     job_id:           tells this job from others that share its folder of checkpoints, if it was given one
     place:            where the replica lies in the network, from the largest domain to the smallest
+    launch:           names the start of ``fthsdp launch`` that runs this rank, or is ""
+    folder_facts:     what that says of its folder: "default", "given" and "unexported" (``resume/table.py``)
     """
 
     replica: int
@@ -55,6 +57,8 @@ class Environment(msgspec.Struct, frozen=True):
     missing: tuple[int, ...] = ()
     job_id: str = ""
     place: Place = ()
+    launch: str = ""
+    folder_facts: tuple[str, ...] = ()
 
 
 def environment(variables: Mapping[str, str] = os.environ) -> Environment:
@@ -63,6 +67,7 @@ def environment(variables: Mapping[str, str] = os.environ) -> Environment:
     replicas = _number(variables, "FTHSDP_REPLICAS")
     if not 0 <= replica < replicas:
         raise ConfigError(f"FTHSDP_REPLICA is {replica}: it must be 0 to FTHSDP_REPLICAS - 1, {replicas - 1}")
+    launch, *folder_facts = variables.get("_FTHSDP_LAUNCH", "").split(",")
     position = int(variables.get("RANK", "0"))
     ranks = int(variables.get("WORLD_SIZE", "1"))
     return Environment(
@@ -83,6 +88,8 @@ def environment(variables: Mapping[str, str] = os.environ) -> Environment:
         missing=_missing(variables),
         job_id=variables.get("FTHSDP_JOB_ID", ""),
         place=_domains(variables),
+        launch=launch,
+        folder_facts=tuple(folder_facts),
     )
 
 

@@ -38,7 +38,7 @@ from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.shrink_rules import ShrinkRules, write_rules
 
-from .script_inputs import _variables_of
+from .frame_variables import variables_of
 from .standalone import launched
 
 BAD_INPUT: Final = 2
@@ -231,7 +231,7 @@ class _Unwinding:
         if sys.gettrace() is None and not sys.is_finalizing():  # a debugger or coverage may be tracing
             # If anybody has read a frame's variables, tracing would copy them all, and so defeat ``del``.
             for frame in self._frames:
-                _variables_of(frame)
+                variables_of(frame)
             self._trace_frames(self._at_instruction)
             sys.settrace(self._at_call)
 

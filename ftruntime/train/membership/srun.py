@@ -1,32 +1,25 @@
 """Makes processes the ranks of one replica when their launcher sets no RANK, as with ``srun python``.
 
 The tasks of srun may also be the trials of a sweep, whose gradients must never be averaged. So they form a
-replica only if the script asks for a mesh, or if they meet and find that they are the same program.
+replica only if the script makes a process group.
 """
 
 from __future__ import annotations
 
 import atexit
-import enum
 import functools
-import json
 import os
 import re
 import secrets
-import sys
 import time
 from pathlib import Path
 from typing import Final
 
 import psutil
-import torch
 import torch.distributed as dist
 
-from ftruntime.checkpoints.catalogue import checksum_of
-from ftruntime.checkpoints.inventory import script_variables
 from ftruntime.limits import hang_seconds
 from ftruntime.observe import say
-from ftruntime.protocol.description import differing, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.tcp.guarded import GuardedStore
 from ftruntime.stores.tcp.line import dial
@@ -34,24 +27,13 @@ from ftruntime.wire import Endpoint
 from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.interface import local_address
 
-from .script_inputs import CHOSEN_SEED, ScriptInputs
-
 POLL_S: Final = 0.1
 QUIET_POLLS: Final = 300
 STORE_S: Final = 1800.0  # torch's default timeout
-APART: Final = "To train alone at once, set RANK=0 WORLD_SIZE=1 MASTER_ADDR=127.0.0.1 MASTER_PORT=0"
-TASK_VARIABLES: Final = ("SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "PMI_RANK", "PMIX_RANK")
+APART: Final = "To let each task train alone, set RANK=0 WORLD_SIZE=1 MASTER_ADDR=127.0.0.1 MASTER_PORT=0"
 
 
-class Asker(enum.Enum):
-    """What needs to know the ranks. A script may ask for the job's size before it has made its settings."""
-
-    MESH = enum.auto()
-    SIZE = enum.auto()
-    TRAINER = enum.auto()
-
-
-def adopt_ranks(asker: Asker = Asker.MESH) -> None:
+def adopt_ranks(for_trainer: bool = False) -> None:
     """Set RANK and WORLD_SIZE, unless they are set: from the script's process group, or else from srun.
     Raises ConfigError."""
     variables = os.environ
@@ -60,15 +42,23 @@ def adopt_ranks(asker: Asker = Asker.MESH) -> None:
     if dist.is_initialized():
         if "RANK" not in variables and dist.get_world_size() > 1:
             variables.update(RANK=str(dist.get_rank()), WORLD_SIZE=str(dist.get_world_size()))
-    elif "RANK" in variables:
-        if asker is Asker.TRAINER and _why_alone.cache_info().currsize and (why := _difference("again")):
-            raise ConfigError(f"job_size() has counted srun's tasks as ranks, but {why}. {APART}")
-    elif int(variables.get("SLURM_STEP_NUM_TASKS") or 1) > 1 and not _is_in_shell():
-        # A call in the source may never run, so the Trainer compares the tasks if it finds no mesh.
-        expects_mesh = asker is Asker.SIZE and ScriptInputs().has_call("replica_mesh|init_replica_group")
-        if asker is Asker.MESH or not _why_alone(expects_mesh):
-            variables.update(RANK=variables["SLURM_PROCID"], WORLD_SIZE=variables["SLURM_STEP_NUM_TASKS"])
-            variables.setdefault("LOCAL_RANK", variables["SLURM_LOCALID"])
+    elif "RANK" not in variables or "ranks" in _adopted():
+        if int(variables.get("SLURM_STEP_NUM_TASKS") or 1) == 1 or _is_in_shell():
+            return
+        if for_trainer:
+            raise ConfigError(
+                f"srun has started {variables['SLURM_STEP_NUM_TASKS']} tasks, without a process group: to "
+                f"train one model with all, call fthsdp.replica_mesh() before the Trainer. {APART}"
+            )
+        variables.update(RANK=variables["SLURM_PROCID"], WORLD_SIZE=variables["SLURM_STEP_NUM_TASKS"])
+        variables.setdefault("LOCAL_RANK", variables["SLURM_LOCALID"])
+        _adopted().add("ranks")
+
+
+@functools.cache
+def _adopted() -> set[str]:
+    """Return what this process has taken from srun's variables, as for ``job_size()``."""
+    return set()
 
 
 def _is_in_shell() -> bool:
@@ -76,54 +66,6 @@ def _is_in_shell() -> bool:
     an srun that was typed there inherit its variables, but not its terminal."""
     is_child = "SLURM_PTY_PORT" in os.environ and os.environ.get("SLURM_TASK_PID") != str(os.getpid())
     return is_child and (any(map(os.isatty, range(3))) or bool(psutil.Process().terminal()))
-
-
-@functools.cache
-def _why_alone(expects_mesh: bool) -> str:
-    if why := "" if expects_mesh else _difference("first"):
-        say(
-            f"task {os.environ['SLURM_PROCID']} of srun trains a model of its own, since {why}. To train one "
-            "model with all tasks, call fthsdp.replica_mesh() first"
-        )
-    return why
-
-
-def _difference(occasion: str) -> str:
-    """Return how the tasks differ, or "" if they are the same program. All tasks get the same answer."""
-    inputs = ScriptInputs()
-    if used := [name for name in inputs.variables() if name in TASK_VARIABLES]:
-        return f"its training depends on {used[0]}"
-    if draw := inputs.unseeded_draw():
-        return f"it draws its data with {draw} and no seed"
-    own = inputs.of_training() | dict(script_variables(sys.argv[:1]))
-    own["the command"] = checksum_of(repr(sys.orig_argv[1:]).encode())
-    own["the seed"] = str(min(torch.initial_seed(), CHOSEN_SEED))
-    try:
-        store, _, tasks = srun_store()
-    except ConfigError as error:
-        return str(error)
-    store = dist.PrefixStore(f"fthsdp/{occasion}", store)
-    if names := differing(own, json.loads(store.compare_set("program", "", json.dumps(own)))):
-        store.set("difference", f"the tasks differ in {some(names)}")
-    store.add("arrived", 1)
-    verdict = "not all tasks have made a Trainer within FTHSDP_HANG_SECONDS"
-    if _await_count(store, "arrived", tasks):
-        verdict = store.get("difference").decode() if store.check(["difference"]) else "same"
-    verdict = store.compare_set("verdict", "", verdict).decode()
-    store.add("left", 1)
-    if os.environ["SLURM_PROCID"] == "0":  # it serves the store
-        _await_count(store, "left", store.add("arrived", 0))
-    return "" if verdict == "same" else verdict
-
-
-def _await_count(store: dist.Store, key: str, count: int) -> bool:
-    polls = 0
-    while (found := store.add(key, 0)) < count and polls * POLL_S < hang_seconds():
-        polls += 1
-        if polls == QUIET_POLLS:
-            say(f"task {os.environ['SLURM_PROCID']} waits for {count - found} more tasks of srun. {APART}")
-        time.sleep(POLL_S)
-    return found >= count
 
 
 def needs_meeting() -> bool:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints.choice import RecordedStep
 from ftruntime.launch.orders.leader_requests import Teller
 from ftruntime.observe import inform
 from ftruntime.protocol.config import Timeouts
@@ -53,7 +52,6 @@ class Standalone:
         self._thread: threading.Thread | None = None
         self._job = job
         self._position = int(os.environ.get("RANK", "0"))
-        self._next_trainer = _announce_trainer()  # it may change a note that is read below
         self._restarts = Restarts(job, request)
         self.begun = Begun()
         host = _first_rank_address()
@@ -62,11 +60,11 @@ class Standalone:
         self.variables = {**os.environ, **own, "FTHSDP_CHECKPOINTS": place}
 
     def begin(
-        self, script: Mapping[str, str], program: Program | None, is_testable: bool = False
+        self, script: Mapping[str, str], program: Program | None, can_test: bool = False
     ) -> Environment:
         """Find or begin the job that has these settings, and return the environment with its checkpoints."""
-        saves = bool(self.variables["FTHSDP_CHECKPOINTS"])
-        self.begun = begun = self._ask(lambda: self._restarts.begin(script, program, saves, is_testable))
+        place = self.variables["FTHSDP_CHECKPOINTS"]
+        self.begun = begun = self._ask(lambda: self._restarts.begin(script, program, place, can_test))
         self.variables.update(
             FTHSDP_CHECKPOINTS=begun.place, FTHSDP_JOB_ID=begun.job_id, FTHSDP_BEGIN_WITH=begun.begin_with
         )
@@ -83,27 +81,18 @@ class Standalone:
         with contextlib.suppress(OSError):  # the checkpoints report such a storage
             self._restarts.note(**changes)
 
+    def record(self) -> None:
+        """Note this start. All ranks must call it."""
+        self._ask(self._restarts.record)
+
     def trains_on(self) -> None:
-        with contextlib.suppress(OSError):
-            self._restarts.trains_on()
+        """Note that a job whose loop had ended has got another step."""
+        with contextlib.suppress(OSError, BadCheckpoint):  # the checkpoints report such a storage
+            self._restarts.record()
 
-    def remember(self, step: RecordedStep) -> None:
-        self._restarts.remember(step)
-
-    def at_second_trainer(self, act: Callable[[], None]) -> None:
-        """Call ``act`` once the command is known to make several Trainers, which may be now or never."""
-        if self.begun.has_siblings or self._next_trainer.is_made:
-            act()
-        else:
-            self._next_trainer.waiting = act
-
-    def amend(self, **changes: Any) -> None:
-        with contextlib.suppress(OSError, BadCheckpoint):
-            self._restarts.amend(**changes)
-
-    def refuse(self, why: str, is_other_trial: bool = False) -> None:
-        """Give back the job that this start has taken, and raise ConfigError. All ranks must call it."""
-        self._ask(lambda: self._restarts.refuse(why, is_other_trial))
+    def refusal(self, why: str, is_other: bool = False) -> ConfigError:
+        """Return the error that gives back the job which this start has taken. All ranks must call it."""
+        return ConfigError(self._ask(lambda: self._restarts.refusal(why, is_other)))
 
     def _ask(self, act: Callable[[], T]) -> T:
         try:
@@ -129,36 +118,22 @@ class Standalone:
         }
 
     def pass_notice_on(self) -> None:
-        """Tell rank 0 in the background that this rank has got SIGTERM, which may reach only one host."""
+        """Tell rank 0 in the background that this rank has got SIGTERM, which may reach only one host. Rank 0
+        tells the job's next start."""
+        if not self._position:
+            with contextlib.suppress(OSError):
+                self._restarts.leave()
+            return
         at = Connect(self.variables["FTHSDP_STORE"], self._job, self.variables["FTHSDP_TOKEN"])
         RankThread(target=lambda: Teller(at, "notice", [0]).tell(), daemon=True).start()
 
     def close(self) -> None:
+        self._restarts.close()
         if self._thread is not None:
             self._loop.call(self._loop.stop)
             self._thread.join()
             self._store.close()
             self._thread = None
-
-
-class _NextTrainer:
-    """Says whether the process has made a later Trainer, and holds the call that waits for one."""
-
-    is_made = False
-    waiting: Callable[[], None] | None = None
-
-
-def _announce_trainer() -> _NextTrainer:
-    """Make the call that has waited for this Trainer, and return the record of the next one. That hangs on
-    the main thread, since simulated processes share modules."""
-    by_pid: dict[int, _NextTrainer] = vars(threading.main_thread()).setdefault("_fthsdp_next_trainer", {})
-    this = by_pid.get(os.getpid(), _NextTrainer())
-    following = by_pid[os.getpid()] = _NextTrainer()
-    this.is_made = True
-    act, this.waiting = this.waiting, None
-    if act is not None:
-        act()
-    return following
 
 
 def _first_rank_address() -> str:

@@ -1,7 +1,7 @@
-"""Keeps a finished job from being passed off as a new experiment (docs/resume.md).
+"""Keeps the job of a launcher's folder from being passed off as another experiment (``resume/table.py``).
 
-A start that has no step left is compared with the one that has trained the last step. Those settings are
-sealed in that step's checkpoint, whereas each start overwrites the run's.
+A start is compared with the last one, and with the one that has trained the last step. Those settings are
+sealed in that step's checkpoint, whereas each start that trains overwrites the run's.
 
 Only the loop knows ``until``. So a start that may yet be refused puts off its writes until the loop begins.
 """
@@ -15,29 +15,27 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
-from ftruntime.checkpoints.catalogue import step_in
 from ftruntime.checkpoints.deadline import request
-from ftruntime.checkpoints.runs import INITIAL, Run, run_of
-from ftruntime.failure_record import _JOB_FINISHED, FailureRecord, write_failure
+from ftruntime.checkpoints.job_note import UNSTEADY
+from ftruntime.checkpoints.runs import Run, run_of
 from ftruntime.observe import say, say_error
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import LAYOUT, Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.setting import Scope
+from ftruntime.resume.table import State
 from ftruntime.train.checkpoints.restore import copy_of, load_tensors
 from ftruntime.train.configure import state_digest
-from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import BAD_INPUT, MisfitError
 from ftruntime.train.membership.standalone import launched
-from ftruntime.train.model.replica_collectives import at_first_rank
-from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.model.replica_collectives import at_first_rank, of_first_rank
 
+from ._other_experiment import OtherExperiment, compared, refusal, trained_by
 from ._seed_choice import has_other_seed
 from .changes import Change, config_changes, listed, script_changes
-from .resumption import Resumption
-from .script_settings import _UNSTEADY, CLASSES, OPTIMIZER, RATE_AT
+from .resumption import Resumed
+from .script_settings import CLASSES, OPTIMIZER, RATE_AT
 
 # These follow from the host, and a job may be exported on another kind.
 KERNEL_OPTIONS: Final = tuple(OPTIMIZER + key for key in ("foreach", "fused", "capturable"))
@@ -57,7 +55,7 @@ def rate_changes(earlier: Run, own: Run, schedulers: Collection[str] = ()) -> li
     has_loaded = ours.seed == theirs.seed and ours.weights != theirs.weights
     has_loaded |= any(one.name.endswith(".last_epoch") for one in changes)
     is_repeated = not (ours.edits(theirs) or differing(ours.variables, theirs.variables))
-    if is_repeated and (has_loaded or _UNSTEADY in old | new):
+    if is_repeated and (has_loaded or UNSTEADY in old | new):
         return [one for one in changes if one.name in (CLASSES, f"{OPTIMIZER}initial_lr")]
     if "torch" in differing(ours.versions, theirs.versions):
         changes = [one for one in changes if "._" not in one.name]  # a scheduler's private state
@@ -88,11 +86,19 @@ def differences(earlier: Run, own: Run) -> list[str]:
     return found
 
 
-def trained_by(checkpoint: Path, step: int) -> Run | None:
-    """Return the settings that have led to ``checkpoint``, which may be a run's copy of an earlier ``step``.
-    Raises OSError, BadCheckpoint and ConfigError."""
-    originals = earlier_checkpoints(checkpoint.parent) if checkpoint.name == INITIAL else []
-    return run_of(next((path for path in reversed(originals) if step_in(path) == step), checkpoint))
+def changed_rates(own: Run, schedulers: Collection[str], earlier: Run) -> list[str]:
+    """Return the settings by which ``own`` is another experiment. At another size, none counts."""
+    rates = rate_changes(earlier, own, schedulers)
+    names = [listed(rates)] if rates else []
+    if (own.config.replicas, own.config.ranks_per_replica) == (
+        earlier.config.replicas,
+        earlier.config.ranks_per_replica,
+    ):
+        changes = config_changes(earlier.config, own.config) + script_changes(
+            earlier.script or {}, own.script or {}
+        )
+        names += [change.name for change in changes if change.name in ("max_norm", "samples_per_step")]
+    return names
 
 
 def rates_of_ended_phase(checkpoint: Path, own: Run, schedulers: Collection[str], warns: bool) -> str:
@@ -111,31 +117,38 @@ def rates_of_ended_phase(checkpoint: Path, own: Run, schedulers: Collection[str]
 
 
 class FinishedJob:
-    """Checks a start against the job that ``resumption`` has found. A replica's ranks use it together.
-    ``ended_rates`` is what the script has changed in earlier phases (``rates_of_ended_phase``)."""
+    """Checks a start against the job that it has ``resumed``. A replica's ranks use it together.
+    ``ended_rates`` is what the script has changed in earlier phases (``rates_of_ended_phase``). A job without
+    a launcher was found in the state ``alone``."""
 
-    def __init__(
-        self,
-        me: Environment,
-        trainee: TorchTrainee,
-        resumption: Resumption,
-        schedulers: Collection[str],
-        ended_rates: str = "",
-    ) -> None:
-        self._me = me
-        self._trainee = trainee
-        self._resumption = resumption
-        self._schedulers = schedulers
-        self._ended_rates = ended_rates if resumption.rules else ""
-        self._own = resumption.as_requested()
-        self._step, self.ledger, self._checkpoint = resumption.newest_saved()
+    def __init__(self, resumed: Resumed, ended_rates: str = "", alone: State | None = None) -> None:
+        request, loaded, previous = resumed.request, resumed.loaded, resumed.previous
+        self._me = request.me
+        self._resumed = resumed
+        self._schedulers = request.script.scheduler_names
+        self._ended_rates = ended_rates if resumed.rules else ""
+        self._own = resumed.as_requested()
+        self._step, self.ledger, self._checkpoint = resumed.newest_saved()
         self._put_off: list[Callable[[], object]] = []
-        run = resumption.predecessor if resumption.holds_own_state else None
+        self._has_ended = alone is State.FINISHED
+        self._other: OtherExperiment | None = None
+        is_stopped = alone is None and previous is not None and not resumed.found.running
+        if is_stopped and self._step and (path := self._checkpoint) is not None:
+            changed = partial(changed_rates, self._own, self._schedulers)
+            self._other = at_first_rank(self._me.position, lambda: compared(resumed, path, changed))
+            self._has_ended = self._other.case.state is State.FINISHED
+            if not self._has_ended:
+                self._other.check()
+        # Otherwise its replicas must agree on a state now, which takes writes.
+        holds_own_state = resumed.joins or (previous and loaded.state and not request.constants(previous))
+        rates = rate_changes(previous, self._own, self._schedulers) if previous else []
+        is_in_doubt = self._has_ended or alone is State.STOPPED or (self._other and self._other.case.changes)
         self.may_refuse = bool(
             self._step
-            and run
-            and (self._ended_rates or resumption.short_schedule or rate_changes(run, self._own, schedulers))
+            and holds_own_state
+            and (is_in_doubt or self._ended_rates or loaded.short_schedule or rates)
         )
+        self._is_alone = alone is not None
 
     def write(self, act: Callable[[], object]) -> None:
         """Call ``act`` now, or when the start can no longer be refused."""
@@ -146,27 +159,31 @@ class FinishedJob:
 
     def begin_loop(self, config: JobConfig, until: int) -> None:
         """Warn or raise MisfitError if no step is left, and raise it if one is left that the schedule lacks.
-        Then make the writes that were put off."""
-        head, _, is_running, *_ = self._resumption.found
-        if until and head and self._resumption.joins and (is_running or head.steering.goal is not None):
+        Then make the writes that were put off, unless the job stays as it is."""
+        resumed, other = self._resumed, self._other
+        head, run, is_running, *_ = resumed.found
+        if until and head and resumed.joins and (is_running or head.steering.goal is not None):
             until = max(until, head.goal)  # only a stopped job takes a lower one
-        if self._step and (0 < until <= self._step or exhausted(self.ledger, config.stream_ends)):
+        is_idle = self._step and (0 < until <= self._step or exhausted(self.ledger, config.stream_ends))
+        if other is not None and self._has_ended:
+            at_first_rank(self._me.position, lambda: other.at_end(resumed, not is_idle, until)).check()
+        if is_idle:
             earlier = at_first_rank(self._me.position, self._earlier)
             # A requeued batch script repeats its earlier stages, which end sooner.
             has_less_data = earlier is not None and earlier.config.stream_ends != config.stream_ends
             is_past_end = 0 < until < self._step or (until != self._step and has_less_data)
-            changes = rate_changes(earlier, self._own, self._schedulers) if earlier else []
-            what = listed(changes) if changes and self._is_second_experiment() else self._ended_rates
-            if what and not is_past_end:
-                why = (
-                    f"the job has ended at step {self._step}, so changing {what} would train "
-                    f"nothing: {self._remedy()}"
-                )
-                write_failure(FailureRecord(self._step, _JOB_FINISHED, why))
-                raise MisfitError(why)
+            changes = rate_changes(earlier, self._own, self._schedulers) if earlier and other is None else []
+            if (what := listed(changes) if changes else self._ended_rates) and not is_past_end:
+                why = f"the job has ended at step {self._step}, so changing {what} would train nothing"
+                raise refusal(f"{why}: {self._remedy()}")
             self._warn(earlier, until=until)
-        elif self._resumption.short_schedule:
-            raise MisfitError(self._resumption.short_schedule)
+            # The store must find the settings of its head, so a new run or new timeouts are written.
+            is_known = resumed.joins and run is not None and config.digest() in run.config.digests()
+            has_ended = self._has_ended or (is_past_end and not self._is_alone)
+            if has_ended and (self._is_alone or of_first_rank(is_known)):
+                self._put_off.clear()
+        elif resumed.loaded.short_schedule:
+            raise MisfitError(resumed.loaded.short_schedule)
         try:
             with self._in_initial_state(config):
                 while self._put_off:
@@ -175,24 +192,17 @@ class FinishedJob:
             say_error(str(error))
             raise SystemExit(BAD_INPUT) from None
 
-    def _is_second_experiment(self) -> bool:
-        """Whether the job has finished at this start's last step. If ``until`` is lowered to the step of an
-        unfinished job, a schedule often changes with it, and that launch may be repeated."""
-        head, last = self._resumption.found.head, self._resumption.predecessor
-        if not self._resumption.continues:
-            return True
-        if head is not None and not 0 < head.goal <= self._step:
-            return False
-        return last is None or bool(
-            rate_changes(last, self._own, self._schedulers) or differences(last, self._own)
-        )
-
     @contextlib.contextmanager
     def _in_initial_state(self, config: JobConfig) -> Iterator[None]:
         """Undo for this block what the script has written through ``.data`` since it made the Trainer.
         Restarts refuse a stored initial state that does not have the run's digest."""
-        trainee, loaded = self._trainee, self._resumption.loaded
-        if not self.may_refuse or loaded is None or state_digest(trainee) in config.initial_digest:
+        trainee, loaded = self._resumed.request.trainee, self._resumed.loaded.state
+        if (
+            not self._put_off
+            or self._is_alone
+            or loaded is None
+            or state_digest(trainee) in config.initial_digest
+        ):
             yield
             return
         changed = copy_of(trainee)
@@ -208,7 +218,7 @@ class FinishedJob:
 
     def stopped(self, step: int) -> None:
         """Warn if ``job.stop()`` has ended the job again in its first step. One rank may call it alone."""
-        is_first_step = self._step and step == self._step + 1 and self._resumption.continues
+        is_first_step = self._step and step == self._step + 1 and self._resumed.previous
         if is_first_step and self._me.replica == self._me.position == 0:
             self._warn(self._earlier(), "the job stops after one step, so the model is nearly")
 
@@ -216,7 +226,7 @@ class FinishedJob:
         with contextlib.suppress(OSError, BadCheckpoint):
             if (path := self._checkpoint) and (run := request(partial(trained_by, path, self._step))):
                 return run
-        return self._resumption.predecessor
+        return self._resumed.predecessor
 
     def _warn(
         self, earlier: Run | None, what: str = "no step is trained, and the model is", until: int = 0
@@ -231,7 +241,7 @@ class FinishedJob:
         self._step = 0  # so that it is said once
 
     def _remedy(self) -> str:
-        if not self._resumption.continues:
+        if not self._resumed.previous:
             return "steps count on in a branch, so raise until or epochs, or begin anew in another --folder"
         anew = (
             "give another --folder"

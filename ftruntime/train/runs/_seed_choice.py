@@ -29,14 +29,13 @@ from ftruntime.checkpoints.runs import Run, noted_weights
 from ftruntime.observe import inform, say
 from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.description import Program
+from ftruntime.protocol.description import CHOSEN_SEED, SYSTEM_SEED, Program
 from ftruntime.train.checkpoints.initial_state import POLL_S, mark_start
 from ftruntime.train.membership.environment import Environment
-from ftruntime.train.membership.script_inputs import CHOSEN_SEED, SYSTEM_SEED
 from ftruntime.train.membership.standalone import launched
 
 from .phases import Phase
-from .resumption import Resumption
+from .resumption import Resumed
 
 FIRST_REPLICA_S: Final = 30.0  # the longest wait for the seed of replica 0
 OTHER_ZERO: Final = SYSTEM_SEED  # the seed 0 of a branch whose parent has ignored another seed
@@ -54,18 +53,18 @@ def has_other_seed(own: Program, run: Run) -> bool:
 
 def choose_seeds(
     me: Environment,
-    resumption: Resumption,
+    resumed: Resumed,
     own: Program,
     order_seed: Callable[[int], int],
     phase: Phase,
 ) -> JobSeeds:
     """Return the job's seeds. Only rank 0 of a replica calls it. Raises ConfigError."""
-    run, config, is_later_phase = resumption.predecessor, resumption.config, bool(phase.earlier)
-    if run is None and (resumption.found.head is not None or config.origin.ledger):
+    run, config, is_later_phase = resumed.predecessor, resumed.loaded.config, bool(phase.earlier)
+    if run is None and (resumed.found.head is not None or config.origin.ledger):
         return JobSeeds()  # its release has stored no settings
     if me.checkpoints is None and launched() and script_seed(own) is None:
         return JobSeeds() if run is None else JobSeeds.of(run.config)
-    if run is not None and resumption.continues:
+    if run is not None and resumed.previous:
         seeds = JobSeeds.of(run.config)
     else:
         seeds = _of_phase(own, run, phase) if run and is_later_phase else _proposed(own, run, me.begin_with)
@@ -73,7 +72,7 @@ def choose_seeds(
         if parent is None:
             seeds = seeds._replace(order=order_seed(seeds.order))
         if me.checkpoints is not None and me.replicas > 1:
-            seeds = _agreed(me, me.checkpoints, resumption.job_id, config, seeds)
+            seeds = _agreed(me, me.checkpoints, resumed.found.job_id, config, seeds)
         if parent not in (None, seeds) and script_seed(own) is not None and not me.replica:
             say(
                 f"the seed {own.seed} changes this branch's augmentation, dropout and noise, but not its "
@@ -82,7 +81,7 @@ def choose_seeds(
     is_unused = script_seed(own) not in (None, 0 if seeds.draws == OTHER_ZERO else seeds.draws)
     if is_unused and not me.replica and (run is None or has_other_seed(own, run)):
         # A job without a saved step looks new to its user.
-        log = say if own.seed < CHOSEN_SEED and not resumption.newest_saved()[0] else inform
+        log = say if own.seed < CHOSEN_SEED and not resumed.newest_saved()[0] else inform
         log(f"the job keeps the seed of its first start: to use the seed {own.seed}, give another --folder")
     return seeds
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import hashlib
 import os
-import platform
 import re
 import shlex
 import sys
@@ -22,18 +20,21 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from ftruntime.checkpoints.inventory import READ_VARIABLE
+from ftruntime.checkpoints.runs import Run, noted_weights
 from ftruntime.observe import say
-from ftruntime.protocol.description import Program, differing, some
+from ftruntime.protocol.description import CHOSEN_SEED, Program, differing, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import digested
+from ftruntime.resume.experiment import digest
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.own_code import is_own_module
-from ftruntime.train.membership.script_inputs import CHOSEN_SEED
+from ftruntime.train.membership.sources import WRITTEN, given_settings, inputs_of, modules
 from ftruntime.train.model.bucket_groups import local, sampled_elements
 from ftruntime.train.model.layout import ReplicaLayout, dims_of
 from ftruntime.train.model.replica_collectives import (
     Held,
+    at_first_rank,
     distinct,
     distinct_each,
     of_first_rank,
@@ -45,7 +46,6 @@ from ftruntime.train.state.objects import same
 from ftruntime.train.state.trainee import TorchTrainee
 
 from .script_settings import merged_settings
-from .written_files import SETTINGS_FILES, outputs_among, was_written
 
 NEW_JOB: Final = "to begin another job, give another folder and store"
 OTHER_DATA: Final = (
@@ -59,14 +59,12 @@ UNSEEDED: Final = (
     "If the script draws its data at random, set a seed before that, as with torch.manual_seed(0); "
     'config={"same_data": False} accepts data that differs'
 )
-WRITTEN: Final = b"\0"  # stands for the content of a file that the script writes
 WORLD_SIZE: Final = ("get_world_size", "world_size", "num_processes")  # of torch, Fabric and Accelerate
 # These are no code of the script, also if they are installed as editable.
 FRAMEWORKS: Final = tuple(
     f"{name}/"
     for name in "torch torchtitan megatron transformers trl peft accelerate emulator conformance".split()
 )
-MOST_FILE_BYTES: Final = 1 << 20
 MOST_PARTS: Final = 64  # of a sketch, which keeps it at 4 kB
 # These are secret, or say where a process runs, and so rightly differ between replicas.
 UNSHARED_VARIABLE: Final = re.compile(
@@ -82,6 +80,7 @@ class ScriptProgram:
     stored fingerprint (``of_job``). All ranks construct it together, before ``trainee`` loads any state.
 
     ``samples`` has hashes of some samples, and ``maker`` is the dataset or function that produces them.
+    ``texts`` has this rank's source files.
     """
 
     def __init__(
@@ -89,12 +88,12 @@ class ScriptProgram:
     ) -> None:
         self._me = me
         self._buffers = buffers
-        sources, versions = _modules()
+        sources, versions = modules()
         self.world_size_reader = _world_size_reader(sources) if me.replicas > 1 else ""
-        texts = sources | _settings_files(me)
+        self.texts = texts = sources | given_settings(me.checkpoints)
         *of_ranks, trained = distinct_each(
             {name: "" for name, text in texts.items() if text == WRITTEN},
-            {name: _digest(text) for name, text in texts.items() if text != WRITTEN},
+            {name: digest(text) for name, text in texts.items() if text != WRITTEN},
             buffers.digests(),
             _tensors(trainee),
             _trained_names(trainee),
@@ -111,12 +110,13 @@ class ScriptProgram:
             main=Path(main or "").name,
             variables=_variables(sources.values()),
             own_data=_is_own_code(maker),
+            inputs={} if me.position else inputs_of(sources),
         )
         # Quantised parameters have no elements that could be sampled.
         params = [param for param in trainee.content.param_names if type(local(param)) is Tensor]
         self.own = replace(
             of_first_rank(own),
-            files={name: digest for name, digest in files.items() if name not in written},
+            files={name: text for name, text in files.items() if name not in written},
             constants=constants,
             weights=replica_digest(b"".join(_bytes(sampled_elements(param)) for param in params)),
             tensors=tensors,
@@ -168,7 +168,27 @@ class ScriptProgram:
             tell(f"{who} computes other values for buffer {some(constants)}, and gets the job's")
         return replace(own, constants=of_job.constants)
 
-    def refuse_other_data(
+    def check_data(
+        self, run: Run, order: str, advice: str, of_replicas: Mapping[int, Program], is_running: bool
+    ) -> None:
+        """Raise ConfigError if the dataset or its ``order`` differs from what ``run`` was trained on."""
+        # Before runs had a program, the digest of the data was only kept as the end of the lineage's root.
+        if not (
+            run.program.order if run.program and run.program.order else run.config.initial_digest
+        ).endswith(order):
+            raise ConfigError(f"{OTHER_ORDER}. {advice}{OTHER_DATA}")
+        if run.program is not None:
+            self._refuse_other_data(run.program, of_replicas, is_running)
+
+    def has_other_data(self, parent: Program, checkpoint: Path, order: str | None) -> bool:
+        """Return whether a branch's ``parent`` is known to have had other samples, or another order."""
+        if order and parent.order.strip("0") and not parent.order.endswith(order):
+            return True  # zeros stand for any data
+        replicas = at_first_rank(self._me.position, lambda: noted_weights(checkpoint.parent))
+        varies = any(differing(one.data, parent.data) for one in replicas.values())  # by its augmentation
+        return not varies and bool(differing(self.own.data, parent.data))
+
+    def _refuse_other_data(
         self, of_job: Program, of_replicas: Mapping[int, Program], is_running: bool
     ) -> None:
         """Raise ConfigError if this script's sample hashes differ from the job's.
@@ -292,7 +312,7 @@ def _tensors(trainee: TorchTrainee) -> dict[str, str]:
         if len(members) == 1:
             found[name] = text
         else:
-            found[pattern] = f"{text} in the first of {len(members)} ({_digest(repr(members).encode())})"
+            found[pattern] = f"{text} in the first of {len(members)} ({digest(repr(members).encode())})"
     return found
 
 
@@ -320,23 +340,6 @@ def _processor(device: torch.device) -> str:
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
     return torch.backends.cpu.get_cpu_capability() if device.type == "cpu" else device.type
-
-
-def _modules() -> tuple[dict[str, bytes], dict[str, str]]:
-    """Return the text of the imported files that are not installed, and the versions of the libraries."""
-    files: dict[str, bytes] = {}
-    versions = {"Python": platform.python_version()}
-    for name, attributes in _imported():
-        file = attributes.get("__file__")
-        version = attributes.get("__version__")
-        if not is_own_module(name, file):
-            if "." not in name and name not in sys.stdlib_module_names and isinstance(version, str):
-                versions[name] = str(version)
-        elif isinstance(file, str) and file.endswith(".py"):
-            # The path from the package's root is the same on every host, and in every release.
-            depth = 1 + name.count(".") + file.endswith("__init__.py")
-            files |= _read("/".join(Path(file).parts[-depth:]), Path(file))
-    return files, versions
 
 
 def _world_size_reader(sources: Mapping[str, bytes]) -> str:
@@ -368,7 +371,7 @@ def _variables(sources: Iterable[bytes]) -> dict[str, str]:
     """Return digests of the environment variables that ``sources`` read by name."""
     names = {name.decode() for text in sources for name in READ_VARIABLE.findall(text)}
     shared = sorted(name for name in names if not UNSHARED_VARIABLE.search(name))
-    return {name: _digest(os.fsencode(os.environ.get(name, ""))) for name in shared}
+    return {name: digest(os.fsencode(os.environ.get(name, ""))) for name in shared}
 
 
 def _is_own_code(maker: object) -> bool:
@@ -380,36 +383,3 @@ def _is_own_code(maker: object) -> bool:
         getattr(maker, key, None) for key in ("dataset", "transform")
     )  # as of a Subset or an ImageFolder
     return any(_is_own_code(one) for one in inner if one is not None and one is not maker)
-
-
-def _imported() -> Iterator[tuple[str, dict[str, object]]]:
-    """Yield each module's name and ``__dict__``. Reading attributes could make a lazy module import more."""
-    for name, module in list(sys.modules.items()):
-        with contextlib.suppress(AttributeError):
-            yield name, object.__getattribute__(module, "__dict__")
-
-
-def _settings_files(me: Environment) -> dict[str, bytes]:
-    named = (Path(word.rpartition("=")[2]) for word in sys.argv[1:])
-    paths = [path for path in named if path.suffix in SETTINGS_FILES]
-    outputs = outputs_among(paths, me.checkpoints / "starts" / "written") if paths and me.checkpoints else []
-    found: dict[str, bytes] = {}
-    last_named = {path.name: path for path in paths}
-    for path in paths:
-        name = path.name if last_named[path.name] == path else f"{path.parent}/{path.name}"
-        found |= {name: WRITTEN} if path in outputs else _read(name, path)
-    return found
-
-
-def _read(name: str, path: Path) -> dict[str, bytes]:
-    """Return ``{name: content}`` for the file ``path``, or {} if it is unreadable or too large."""
-    if was_written(path):
-        return {name: WRITTEN}
-    with contextlib.suppress(OSError, ValueError):
-        if path.is_file() and path.stat().st_size <= MOST_FILE_BYTES:
-            return {name: path.read_bytes()}
-    return {}
-
-
-def _digest(content: bytes) -> str:
-    return hashlib.blake2b(content, digest_size=4).hexdigest()

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from torch.optim.lr_scheduler import LRScheduler
 
+from ftruntime.checkpoints.job_note import UNSTEADY
 from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.checkpoints._edits import Edits
@@ -33,7 +34,6 @@ OPTIMIZER: Final = "the optimizer's "
 RATE_AT: Final = "lr at step "
 FACTOR: Final = ", as a factor"  # ends the name of a rate that a scheduler's function gives
 CLASSES: Final = "the scheduler"
-_UNSTEADY: Final = "the schedule's repeatability"  # noted only if it has none, as when it reads the clock
 KEYS_OF: Final = "the keys of "
 SAMPLED_STEPS: Final = (0, *(10**power for power in range(1, 7)))  # at which a function of the step is noted
 # Options that a scheduler may set. Any option with "lr" in its name is one, too.
@@ -67,7 +67,7 @@ class ScriptSettings:
         self._before: Mapping[str, str] = {}  # the settings of the loaded run
         given = {name: shown(value) for name, value in more.items()} | _structure(trainee)
         if (rates := _sampled_rates(trainee, schedule)) != _sampled_rates(trainee, schedule):
-            given[_UNSTEADY] = "none"
+            given[UNSTEADY] = "none"
         own_names = [one.name for one in _schedulers(trainee)]
         values, names = distinct_each(given | rates | _in_state(trainee), own_names)
         self.values = merged_settings(values)

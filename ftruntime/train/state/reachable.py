@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
+from ftruntime.train.membership.frame_variables import variables_of
 from ftruntime.train.membership.own_code import is_own_module
-from ftruntime.train.membership.script_inputs import _variables_of
 
 MOST_OBJECTS: Final = 100_000  # are searched, the nearest first
 MOST_FOREIGN: Final = 2  # objects of libraries on the way to a tensor, as a framework and its callbacks
@@ -60,7 +60,7 @@ def own_frames() -> list[tuple[CodeType, int, dict[str, Any]]]:
     frame = inspect.currentframe()
     while frame is not None:
         if _is_own_code(frame.f_globals):
-            local = _variables_of(frame)
+            local = variables_of(frame)
             found.append((frame.f_code, frame.f_lineno, local | frame.f_globals | local))
         frame = frame.f_back
     return found

@@ -15,8 +15,8 @@ import msgspec
 
 from ftruntime.checkpoints._kept import MARKS_FINISH, keep_file
 from ftruntime.checkpoints.catalogue import holds, step_in
-from ftruntime.checkpoints.choice import JobNote, Saved, StoredJob
 from ftruntime.checkpoints.inventory import launch_note, read_launch
+from ftruntime.checkpoints.job_note import JobNote, Saved, StoredJob
 from ftruntime.checkpoints.jobs import job_note
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.object_path import location

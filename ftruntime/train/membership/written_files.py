@@ -1,7 +1,7 @@
 """Tells the files that a script writes, such as ``--metrics out.json``, from its source and settings.
 
-Writes are seen by an audit hook, from the import of this module on. A file's time would not do: a user may
-edit it while a replica starts. A write that is missed only makes a restart count as edited.
+Writes, and reads of settings, are seen by an audit hook, from the import of this module on. A file's time
+would not do: a user may edit it while a replica starts. A missed write only makes a restart count as edited.
 """
 
 from __future__ import annotations
@@ -16,17 +16,24 @@ from typing import Any, Final
 
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.deadline import JOIN_S, within
+from ftruntime.resume.experiment import SETTINGS_NAME
 
 # These count as source if an argument names one.
 SETTINGS_FILES: Final = (".yaml", ".yml", ".toml", ".json", ".gin")
 MOST_WRITTEN: Final = 4096
 _written: set[str] = set()
+_read: set[str] = set()
 _markers: dict[str, Path] = {}  # by the file whose first write creates them
 
 
 def was_written(path: Path) -> bool:
     """Return whether this process has written ``path``."""
     return os.path.abspath(path) in _written
+
+
+def settings_read() -> list[Path]:
+    """Return the files of settings that this process has opened, except those of libraries and caches."""
+    return [Path(path) for path in list(_read) if "-packages/" not in path and "/.cache/" not in path]
 
 
 def outputs_among(files: Collection[Path], markers: Path) -> list[Path]:
@@ -44,10 +51,15 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event == "os.rename" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)):
         with contextlib.suppress(OSError, TypeError):  # a descriptor is no path
             path = os.path.abspath(arguments[0 if event == "open" else 1])
-            if path.endswith((".py", *SETTINGS_FILES)) and len(_written) < MOST_WRITTEN:
+            is_input = path.endswith((".py", *SETTINGS_FILES)) or SETTINGS_NAME.search(path)
+            if is_input and len(_written) < MOST_WRITTEN:
                 _written.add(path)
             if marker := _markers.pop(path, None):
                 within(JOIN_S, lambda: durable(marker))
+    elif event == "open" and isinstance(arguments[0], str | Path) and SETTINGS_NAME.search(str(arguments[0])):
+        with contextlib.suppress(OSError):
+            if len(_read) < MOST_WRITTEN:
+                _read.add(os.path.abspath(arguments[0]))
 
 
 sys.addaudithook(_audit)

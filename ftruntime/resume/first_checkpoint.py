@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints._kept import keep_file, protect
 from ftruntime.checkpoints.catalogue import below
-from ftruntime.checkpoints.choice import Action, Start, StoredJob, choose
-from ftruntime.checkpoints.inventory import _remember_note, launch_facts, note_launch, read_launch
-from ftruntime.checkpoints.jobs import chosen, given_jobs, job_notes, note_job
+from ftruntime.checkpoints.inventory import _remember_note, launched_jobs, note_launch, read_launch
+from ftruntime.checkpoints.job_note import StoredJob
+from ftruntime.checkpoints.jobs import given_jobs, job_notes, note_job
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.checkpoints.unlisted import seal_unlisted
@@ -20,10 +20,31 @@ from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.durable import LOG
 
-from ._begin_with import BeginWith
+from .begin_with import BeginWith
+from .choice import Start, choose, newest, restarts
+from .experiment import slurm_attempt
+from .table import Action
 
 # These describe the processes of the job that a store has known.
 OF_THE_STORE: Final = ("lives", "journals", "store")
+
+
+def launch_facts(folder: Path, place: Path) -> tuple[Start, list[StoredJob]]:
+    """Return what ``choose`` needs for a launch in ``folder``. Raises OSError, BadCheckpoint, ConfigError."""
+    here, jobs = launched_jobs(folder, place)
+    earlier = (job for job in jobs if job.saved and restarts(slurm_attempt(), job.attempts))
+    requeued = [job for job in earlier if not keep_file(location(newest([job]))).exists()]
+    owns_place = place.resolve().parent == folder.resolve()
+    return Start(here, read_launch(folder).job_id, owns_place, requeued=requeued), jobs
+
+
+def names_newest(folder: Path, checkpoints: Path, given: Path | None) -> bool:
+    """Whether ``given`` is the newest checkpoint of the job in ``folder``, or a folder that holds it."""
+    try:
+        last = given and choose(*launch_facts(folder, checkpoints)).checkpoint
+    except BadCheckpoint:  # its ranks report that
+        return False
+    return bool(given and last and given.resolve() in (path := location(last).resolve(), *path.parents))
 
 
 def first_checkpoint(
@@ -42,6 +63,8 @@ def first_checkpoint(
         first = str(checkpoints.resolve() / first)
     repeated = given is None or _is_repeated(given, launch.given, location(first))
     has_begun = has_config(folder / "journals")
+    if has_begun and not repeated and names_newest(folder, checkpoints, given):
+        return first
     if has_begun and not repeated:
         began = f"with {first}" if first else f"without {given}"
         raise ConfigError(
@@ -73,7 +96,6 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         own = choose(start, jobs).own
         seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
         start, jobs = launch_facts(folder, checkpoints)
-    start = start._replace(is_trial=_is_trial(start, jobs, given, checkpoints))
     own = choose(start, jobs).own
     other_ids = {job.id for job in jobs if job not in own}  # their notes from release 0.6 may equal ours
     flag = BeginWith(folder, checkpoints, given)
@@ -87,7 +109,9 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
             or checkpoints.resolve() in given.resolve().parents
         ):
             start = start._replace(given=given_jobs(given))
-    choice = chosen(start, jobs)
+    choice = choose(start, jobs)
+    if choice.action is Action.REFUSE:
+        raise ConfigError(choice.message)
     if own_ids := {job.id for job in choice.own if job.note.host}:
         notes = job_notes(checkpoints)
         homes = [note for job_id, note in notes.items() if job_id in own_ids and note != start.note]
@@ -106,11 +130,6 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     flag.store()
     if choice.message:
         say(choice.message)
-    if given is not None and not own and any(job.saved and job.note.has_home_of(start.note) for job in jobs):
-        say(
-            f"the earlier job of {folder} had other arguments, so a new one begins with {given}; to continue "
-            "the earlier one, empty the folder, and give its arguments or begin with its newest checkpoint"
-        )
     if was_applied:
         say(
             f"the job has saved since it began there, so --begin-with {given} is not used again; "
@@ -123,25 +142,11 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     return choice.checkpoint and str(location(choice.checkpoint).resolve())
 
 
-def _is_trial(start: Start, jobs: Sequence[StoredJob], given: Path | None, checkpoints: Path) -> bool:
-    """Whether ``--begin-with`` makes a launch with other arguments another job, as it would be in a new pod.
-    A base from elsewhere has never displaced an unfinished job, whose arguments may hold a deadline."""
-    if given is None:
-        return False
-    if checkpoints.resolve() in given.resolve().parents:
-        return True
-    last = choose(start, jobs).checkpoint
-    return bool(last) and keep_file(location(last)).exists()
-
-
 def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
     """Return whether the job in ``folder`` can start from ``begin_with`` without passing over a newer
     checkpoint of its own."""
     try:
-        start, jobs = launch_facts(folder, checkpoints)
-        given = read_launch(folder).given
-        start = start._replace(is_trial=bool(given) and _is_trial(start, jobs, location(given), checkpoints))
-        last = choose(start, jobs).checkpoint
+        last = choose(*launch_facts(folder, checkpoints)).checkpoint
     except (BadCheckpoint, ConfigError, OSError):
         return False
     return not last or Path(last).name in (INITIAL, Path(begin_with).name)

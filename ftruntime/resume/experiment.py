@@ -1,0 +1,120 @@
+"""Takes the fingerprint of an experiment, and compares two: their arguments, files and variables."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Final
+
+from ftruntime.checkpoints.inventory import READ_VARIABLE, variable_digests
+from ftruntime.checkpoints.job_note import ARGUMENTS, VARIABLE
+from ftruntime.protocol.description import Program, differing
+from ftruntime.protocol.redaction import digested
+
+from .table import Change
+
+MOST_FILE_BYTES: Final = 1 << 20
+# Most other JSON files hold results or progress, which change while the experiment stays.
+SETTINGS_NAME: Final = re.compile(r"(?i)(\.(ya?ml|toml|gin|ini|cfg)|(conf|setting|param|arg)[^/]*\.json)$")
+_QUOTED_PATH: Final = re.compile(rb"""["']([\w./-]+\.(?:ya?ml|toml|gin|ini|cfg|json))["']""")
+_HYDRA_CONFIG: Final = re.compile(rb"""config_path=["']([\w./-]+)["'],\s*config_name=["']([\w/-]+)["']""")
+_OF_THE_HOST: Final = re.compile(
+    r"^(NCCL|GLOO|CUDA|OMP|MKL|TRITON|PYTORCH|GROUP|ROLE)_|CACHE|^(PATH|PWD|USER)$"
+)
+_SET_VARIABLE: Final = re.compile(rb"""environ\[["'](\w+)["']]\s*=(?!=)""")
+_COMMENT: Final = re.compile(rb"""(?m)^[ \t]*(#.*)?\r?\n|[ \t]+#[^'"\n]*$""")
+_END_OPTION: Final = re.compile(
+    r"(?i)(.*\.|\W*)((max|num|n|total|train\w*?)[-_]?)*(steps?|epochs?|iter\w*|until)"
+)
+
+
+def digest(content: bytes) -> str:
+    return hashlib.blake2b(content, digest_size=4).hexdigest()
+
+
+def digests_of_file(content: bytes) -> str:
+    """Return the digests of a file with and without its comments. If either stays, the file is unchanged."""
+    return f"{digest(content)} {digest(_COMMENT.sub(b'', content))}"
+
+
+def variables_in(sources: Collection[bytes]) -> dict[str, str]:
+    """Return digests of the environment variables that ``sources`` name, and do not set themselves."""
+    texts = [text for text in sources if b"env" in text]
+    read, assigned = (
+        {name.decode() for text in texts for name in pattern.findall(text)}
+        for pattern in (READ_VARIABLE, _SET_VARIABLE)
+    )
+    # A scratch folder or a tracker's id with the Slurm job's id in it is new in each job of a chain.
+    job = os.environ.get("SLURM_JOB_ID", "")
+    names = (name for name in read - assigned if not _OF_THE_HOST.search(name))
+    lasting = (name for name in names if len(job) < 4 or job not in os.environ.get(name, ""))
+    return {f"{VARIABLE} {name}": text for name, text in variable_digests(lasting)}
+
+
+def named_settings(sources: Collection[bytes], home: Path) -> Iterator[Path]:
+    """Yield where the files of settings may lie that ``sources`` name, which are started in ``home``."""
+    names = {name for text in sources for name in _QUOTED_PATH.findall(text)}
+    names |= {b"%s/%s.yaml" % parts for text in sources for parts in _HYDRA_CONFIG.findall(text)}
+    for name in map(bytes.decode, names):
+        if SETTINGS_NAME.search(name):
+            yield from (Path(name).absolute(), (home / name).absolute())
+
+
+def slurm_attempt() -> dict[str, str]:
+    """Return this process's Slurm job, with its count of requeues."""
+    job = os.environ.get("SLURM_CLUSTER_NAME"), os.environ.get("SLURM_JOB_ID")
+    return {f"Slurm job {job}": str(int(os.environ.get("SLURM_RESTART_COUNT") or 0))} if job[1] else {}
+
+
+def edits(own: Program, theirs: Program) -> dict[str, Change]:
+    """Return the kind of each argument, file and variable in which ``own`` differs."""
+    names = differing(own.files | own.inputs, theirs.files | theirs.inputs)
+    found = {name: Change.COMMAND if name.startswith(VARIABLE) else Change.SOURCE for name in names}
+    if not theirs.inputs:  # up to release 0.11
+        changed = differing(own.variables, theirs.variables)
+        found |= {name: Change.COMMAND for one in changed if (name := f"{VARIABLE} {one}") in own.inputs}
+    if own.main and theirs.main and own.main != theirs.main:
+        found["the script"] = Change.SOURCE
+    if digested(own.arguments).split() != digested(theirs.arguments).split():
+        found[ARGUMENTS] = Change.COMMAND
+    return found
+
+
+def options_of(arguments: str) -> dict[str, str]:
+    """Split digested ``arguments`` into values by their options. Others go by their position."""
+    found: dict[str, str] = {}
+    words = digested(arguments).split()
+    for at, (before, word) in enumerate(zip(["", *words], words, strict=False)):
+        if "=" in word or word.startswith("--"):
+            found[word.partition("=")[0]] = word.partition("=")[2]
+        else:
+            found[before if before.startswith("-") and "=" not in before else str(at)] = word
+    return found
+
+
+def changed_options(own: str, theirs: str) -> dict[str, tuple[str, str]]:
+    """Return the old and the new value of each option that differs. A missing one has the value "-"."""
+    now, then = options_of(own), options_of(theirs)
+    pairs = {name: (then.get(name, "-"), now.get(name, "-")) for name in now | then}
+    return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
+
+
+def raises_end(option: str, old: str, new: str, ends: Collection[int] = ()) -> bool:
+    """Whether a changed ``option`` lets the job train longer, to one of the ``ends`` if those are known."""
+    if not new.isdecimal() or (old.isdecimal() and int(old) >= int(new)):
+        return False
+    return int(new) in ends or bool(_END_OPTION.fullmatch(option))
+
+
+def is_edit_of_end(text: bytes, old_digest: str, old: int, new: int) -> bool:
+    """Whether a file had ``old_digest`` before its number ``old`` became ``new``, once or everywhere."""
+    for style in ("d", "_d"):
+        then, now = (format(number, style).encode() for number in (old, new))
+        parts = re.split(rb"(?<![\w.])%s(?![\w.])" % now, text)
+        once = (now.join(parts[:at]) + then + now.join(parts[at:]) for at in range(1, len(parts)))
+        if old_digest in map(digest, (then.join(parts), *once)):
+            return True
+    return False

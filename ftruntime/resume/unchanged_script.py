@@ -1,0 +1,110 @@
+"""Asks ``table.py`` whether a script under ``--resume`` may have the checkpoints that its folder records.
+
+Such a script says neither its seed nor its last step. So it has finished if its launch has succeeded, and
+trains on only if it raises an option such as ``--epochs``. The functions raise OSError and ConfigError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.observe import say
+from ftruntime.protocol.description import Program, some
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.redaction import digested
+
+from .choice import restarts
+from .experiment import (
+    MOST_FILE_BYTES,
+    SETTINGS_NAME,
+    changed_options,
+    digest,
+    edits,
+    named_settings,
+    raises_end,
+    slurm_attempt,
+    variables_in,
+)
+from .table import Action, Case, State, changes_in, rule
+
+NOTE: Final = "experiment.json"
+MOST_STAGES: Final = 64
+
+
+class _Note(msgspec.Struct, frozen=True):
+    """Holds the ``program`` that has trained last, and the ``stages`` that have finished before it."""
+
+    program: Program
+    attempts: dict[str, str] = {}
+    has_finished: bool = False
+    stages: tuple[Program, ...] = ()
+    is_idle: bool = False  # the present launch repeats one of the stages
+
+
+def program_of(command: Sequence[str], files: Sequence[Path]) -> Program:
+    """Return the fingerprint of ``command``, whose own source ``files`` are known."""
+    sources = _texts(files)
+    given = [Path(word.rpartition("=")[2]) for word in command[1:] if SETTINGS_NAME.search(word)]
+    settings = _texts([*given, *named_settings(sources.values(), Path(command[0]).parent)])
+    inputs = {name: digest(text) for name, text in (sources | settings).items()}
+    return Program(digested(shlex.join(command)), inputs=inputs | variables_in(sources.values()))
+
+
+def _texts(files: Sequence[Path]) -> dict[str, bytes]:
+    found = {}
+    for file in files:
+        with contextlib.suppress(OSError, ValueError):
+            if file.stat().st_size <= MOST_FILE_BYTES:
+                found[os.path.relpath(file)] = file.read_bytes()
+    return found
+
+
+def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) -> None:
+    """Note the launch of ``own``, or refuse it. ``resumes`` are the arguments for the newest checkpoint."""
+    then, folder = read_note(records / NOTE, _Note), records.parent
+    if then is None and (records / "command").exists():  # up to release 0.11
+        then = _Note(Program(digested(os.fsdecode((records / "command").read_bytes()))))
+    then = then if then is not None and resumes else _Note(own)
+    found, options = edits(own, then.program), changed_options(own.arguments, then.program.arguments)
+    is_longer = any(raises_end(name, *values) for name, values in options.items())
+    is_stage = bool(found) and any(not edits(own, stage) for stage in then.stages)
+    case = Case(
+        State.FINISHED if then.has_finished else State.INTERRUPTED,
+        changes_in(found),
+        "default" if is_default else "named",
+        is_restart=restarts(slurm_attempt(), then.attempts),
+        trains=is_longer and not is_stage,
+        extends=len(found) == len(options) == 1,
+        repeats=is_stage,
+    )
+    differs = f"this launch differs from the earlier one in {folder} in {some(list(found))}"
+    if rule(case) is Action.REFUSE:
+        by_hand = f"give another --folder, and add `{resumes}` to the script's arguments"
+        way = by_hand if then.has_finished and not is_longer else f"add --folder {folder}"
+        raise ConfigError(
+            f"{differs}, whose checkpoint it would get: to continue from that, {way}; to begin anew, give "
+            "another --folder"
+        )
+    if found:
+        say(f"{differs}, but gets its checkpoints: for a new experiment, give another --folder")
+    if is_stage or (then.has_finished and not found):
+        note = msgspec.structs.replace(then, is_idle=is_stage)
+    else:
+        stages = (*then.stages, then.program)[-MOST_STAGES:] if then.has_finished else then.stages
+        note = _Note(own, slurm_attempt(), stages=stages)
+    if note != then or not (records / NOTE).exists() or not resumes:
+        write_note(records / NOTE, note)
+    (records / "command").unlink(missing_ok=True)
+
+
+def note_finished(records: Path) -> None:
+    if (note := read_note(records / NOTE, _Note)) and not (note.is_idle or note.has_finished):
+        write_note(records / NOTE, msgspec.structs.replace(note, has_finished=True))

@@ -1,0 +1,191 @@
+"""Gathers the facts by which ``resume/table.py`` judges a start in the stopped job of a launcher's folder.
+
+Only rank 0 of a replica calls the functions that read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
+from ftruntime.checkpoints._kept import keep_file
+from ftruntime.checkpoints.catalogue import recorded, step_in
+from ftruntime.checkpoints.deadline import request
+from ftruntime.checkpoints.job_note import ARGUMENTS, SEED, VARIABLE
+from ftruntime.checkpoints.object_path import is_url
+from ftruntime.checkpoints.runs import INITIAL, Run, run_of
+from ftruntime.failure_record import _JOB_FINISHED, FailureRecord, write_failure
+from ftruntime.protocol.description import CHOSEN_SEED, Program, some
+from ftruntime.protocol.ledger import exhausted
+from ftruntime.resume.choice import restarts
+from ftruntime.resume.experiment import (
+    SETTINGS_NAME,
+    changed_options,
+    edits,
+    is_edit_of_end,
+    options_of,
+    raises_end,
+    slurm_attempt,
+)
+from ftruntime.resume.table import Action, Case, Change, State, changes_in, rule
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.failure_report import MisfitError
+from ftruntime.train.membership.sources import used_settings
+
+from ._seed_choice import has_other_seed
+from .resumption import Resumed
+
+
+def refusal(why: str) -> MisfitError:
+    """Return the error upon which the launcher leaves its job as it was."""
+    write_failure(FailureRecord(0, _JOB_FINISHED, why))
+    return MisfitError(why)
+
+
+def trained_by(checkpoint: Path, step: int) -> Run | None:
+    """Return the settings that have led to ``checkpoint``, which may be a run's copy of an earlier ``step``.
+    Raises OSError, BadCheckpoint and ConfigError."""
+    originals = earlier_checkpoints(checkpoint.parent) if checkpoint.name == INITIAL else []
+    return run_of(next((path for path in reversed(originals) if step_in(path) == step), checkpoint))
+
+
+class OtherExperiment(NamedTuple):
+    """How a start differs from the ``run`` that has trained ``checkpoint``, the newest in ``folder``."""
+
+    case: Case
+    found: dict[str, Change]
+    run: Run
+    checkpoint: Path
+    step: int
+    folder: str
+
+    def check(self) -> None:
+        if rule(self.case) is not Action.REFUSE:
+            return
+        what = some(list(self.found))
+        if self.case.trains:
+            raise refusal(
+                f"this start differs in {what} from the job in the default folder: to continue that from "
+                f"step {self.step}, add --folder {self.folder}; to begin anew, give another --folder"
+            )
+        path = self.checkpoint if is_url(self.checkpoint) else os.path.relpath(self.checkpoint)
+        way = f"add --begin-with {path}" if self.folder else f"set FTHSDP_BEGIN_WITH={path}"
+        raise refusal(
+            f"the job has ended at step {self.step}, so changing {what} would train nothing: to begin anew, "
+            f"give another --folder; to go on with its model, {way}, or raise until or epochs"
+        )
+
+    def at_end(self, resumed: Resumed, trains: bool, until: int) -> OtherExperiment:
+        """Add what the loop knows to the facts of a finished job."""
+        request, then = resumed.request, self.run.program or Program()
+        epochs = [(one or {}).get("epochs", "") for one in (self.run.script, request.script.values)]
+        ends = [
+            (self.step, until),
+            *([(int(epochs[0]), int(epochs[1]))] if all(map(str.isdecimal, epochs)) else []),
+        ]
+        options = changed_options(request.own.arguments, then.arguments)
+        texts = request.program.texts if request.program else {}
+        texts, digests = texts | used_settings(texts), then.files | then.inputs
+        inputs = [name for name, kind in self.found.items() if kind is not Change.SETTINGS]
+
+        def sets_end(name: str) -> bool:
+            if name in texts and name in digests:
+                return any(is_edit_of_end(texts[name], digests[name], *end) for end in ends)
+            if name.startswith(VARIABLE):
+                return os.environ.get(name.split()[-1]) in [str(new) for _, new in ends]
+            return name == ARGUMENTS and all(
+                raises_end(one, was, now, [new for old, new in ends if len(options) == 1 or was == str(old)])
+                for one, (was, now) in options.items()
+            )
+
+        # A schedule often follows from the end.
+        extends = len(inputs) <= 1 and all(map(sets_end, inputs)) and (bool(inputs) or not self.found)
+        is_stage = (
+            self.case.is_restart and until < self.step and until in map(step_in, _ends(self.checkpoint))
+        )
+        words = shlex.join(sys.argv[1:]).split()
+        paths = [word for word in words if re.search(r"/|\.[a-z]", word) and not SETTINGS_NAME.search(word)]
+        moves_output = all(new in options_of(" ".join(paths)).values() for _, new in options.values())
+        is_mended = "unexported" in request.me.folder_facts and moves_output
+        is_mended &= all(kind is Change.SOURCE or name == ARGUMENTS for name, kind in self.found.items())
+        repeats = not trains and (self.case.repeats or is_stage or is_mended)
+        return self._replace(case=self.case._replace(trains=trains, extends=extends, repeats=repeats))
+
+
+def compared(resumed: Resumed, checkpoint: Path, settings: Callable[[Run], list[str]]) -> OtherExperiment:
+    """Compare the start with the job of ``checkpoint``. ``settings`` names those that differ from a run's."""
+    me, own, head, last = resumed.request.me, resumed.request.own, resumed.found.head, resumed.previous
+    assert last is not None
+    step, ledger, _ = resumed.newest_saved()
+    programs = resumed.found.programs or (resumed.found.given.programs if resumed.found.given else {})
+
+    def differences(run: Run) -> dict[str, Change]:
+        found = (edits(own, run.program) if run.program else {}) | dict.fromkeys(
+            settings(run), Change.SETTINGS
+        )
+        seeds = {one.seed for one in (*programs.values(), run.program or own)}
+        if len(seeds) == 1 and max(own.seed, *seeds) < CHOSEN_SEED and has_other_seed(own, run):
+            found[SEED] = Change.SEED
+        return found
+
+    run, found, is_kept, repeats = last, differences(last), False, False
+    # Each replica may have arguments or variables of its own.
+    has_own_inputs = any(edits(one, other) for one in programs.values() for other in programs.values())
+    if has_own_inputs and me.replica in programs and not edits(own, programs[me.replica]):
+        found = {name: kind for name, kind in found.items() if kind is Change.SETTINGS}
+    is_same_launch = last.launch == me.launch if me.launch else me.life > 0
+    is_base = bool(last.began_with) and not last.number and step == last.config.origin.step
+    if is_same_launch or is_base:
+        found = {}
+    with contextlib.suppress(OSError, BadCheckpoint):  # loading it reports that
+        is_kept = request(keep_file(checkpoint).exists)
+        if found and (trainer := request(partial(trained_by, checkpoint, step))):
+            run, found = trainer, differences(trainer)
+        stages = (run_of(path) for path in (_ends(checkpoint) if found else ()) if step_in(path) < step)
+        repeats = any(stage is not None and not differences(stage) for stage in stages)
+    has_finished = is_kept or exhausted(ledger, last.config.stream_ends) or (head and head.goal == step)
+    is_given = "given" in me.folder_facts if me.launch else me.begin_with == checkpoint
+    case = Case(
+        State.FINISHED if has_finished else State.INTERRUPTED,
+        changes_in(found),
+        "default" if "default" in me.folder_facts else "named",
+        is_given=is_given,
+        is_restart=restarts(slurm_attempt(), run.attempts),
+        repeats=repeats,
+    )
+    return OtherExperiment(case, found, run, checkpoint, step, _folder(me))
+
+
+def _ends(checkpoint: Path) -> list[Path]:
+    """Return the checkpoints with which the job of ``checkpoint`` has finished a stage."""
+    with contextlib.suppress(OSError, BadCheckpoint):
+        saved = [*earlier_checkpoints(checkpoint.parent), *recorded(checkpoint.parent)]
+        return [path for path in saved if keep_file(path).exists()]
+    return []
+
+
+def check_ended_phase(resumed: Resumed, checkpoint: Path, step: int) -> None:
+    """Refuse to pass over a phase that another experiment has trained in the default folder."""
+    me, own, run = resumed.request.me, resumed.request.own, resumed.found.run
+    if run is None or run.program is None or resumed.found.running or run.launch == me.launch:
+        return
+    found, options = edits(own, run.program), changed_options(own.arguments, run.program.arguments)
+    if list(found) != [ARGUMENTS] or not all(raises_end(name, *pair) for name, pair in options.items()):
+        folder: Literal["default", "named"] = "default" if "default" in me.folder_facts else "named"
+        case = Case(
+            State.INTERRUPTED, changes_in(found), folder, is_restart=restarts(slurm_attempt(), run.attempts)
+        )
+        OtherExperiment(case, found, run, checkpoint, step, _folder(me)).check()
+
+
+def _folder(me: Environment) -> str:
+    return shlex.quote(os.path.relpath(me.journals.parent)) if me.launch and me.journals else ""
