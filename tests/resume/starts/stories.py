@@ -1,0 +1,181 @@
+"""Draws what users and schedulers do, plays it on a site, and judges each start.
+
+A user submits a batch script several times, perhaps with a change. Each submission is interrupted, requeued,
+moved to a new pod or given up. The oracle knows each Trainer's experiment, and who has trained a state.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, replace
+from random import Random
+from typing import NamedTuple
+
+STEPS = 8
+OF_COMMAND = ("argument", "variable")
+OF_FILES = ("module", "config")
+OF_TRAINER = ("rate", "seed", "loss")  # a script can vary these by itself, and no Trainer sees the last
+
+
+@dataclass(frozen=True)
+class Experiment:
+    argument: int = 0
+    variable: int = 0
+    module: int = 0
+    config: int = 0
+    rate: int = 0
+    seed: int = 0
+    loss: int = 0
+
+
+class Trial(NamedTuple):
+    """One Trainer. Its ``fate`` is "finishes", "breaks", "saves" and is interrupted, or "dies" unsaved."""
+
+    experiment: Experiment
+    until: int
+    name: str
+    fate: str
+
+
+class Process(NamedTuple):
+    """One command. ``way`` is "alone", the launcher's "default" or "named" folder, or that after "resume"."""
+
+    way: str
+    arguments: list[str]
+    variables: dict[str, str]
+    trials: list[Trial]
+    folder: str
+    is_new_pod: bool
+
+
+class Outcome(NamedTuple):
+    """What a Trainer has got: its first ``step``, and the experiments that have trained that state."""
+
+    step: int = 0
+    trained_by: frozenset[Experiment] = frozenset()
+    refusal: str = ""
+
+
+class Broken(AssertionError):
+    """A promise is broken. The first argument is the kind of case."""
+
+
+class Story:
+    def __init__(self, seed, site, ways):
+        self.random = random = Random(seed)
+        self.site, self.log, self.counts = site, [], Counter()
+        self.way = random.choice(ways)
+        self.is_alone = self.way == "alone"
+        self.shape = random.choice(["one", "one", "sweep", "sweep", "stages"])
+        self.swept = random.choice((*OF_COMMAND, "config", *(*OF_TRAINER, "loss", "loss") * self.is_alone))
+        self.in_one_process = self.swept in OF_TRAINER and random.random() < 0.6
+        self.has_slurm = random.random() < 0.7
+        self.skips, self.has_names, self.is_dated, self.breaks = (
+            random.random() < p for p in (0.5, 0.3, 0.2, 0.2)
+        )
+        self.breaks &= self.is_alone
+        if self.shape != "one" and self.swept == "loss" and not (self.in_one_process or self.has_names):
+            self.has_slurm = True  # or nothing tells such trials from one command that is run again
+        self.interrupted = {}  # by experiment and folder, the date of the command that has saved last
+        self.finished = {}  # by folder, the step at which its job has finished
+        self.done = set()
+        self.clock = 1_767_600_000
+        self.log.append(str({key: value for key, value in vars(self).items() if type(value) in (str, bool)}))
+
+    def play(self):
+        base, self.is_changed = Experiment(), False
+        for number in range(self.random.randint(1, 3)):
+            if number and (what := self.random.choice(("", *OF_COMMAND, *OF_FILES))):
+                base, self.is_changed = replace(base, **{what: 10 * number}), True
+            self.done.clear()
+            self.submit(base, is_first=not number)
+        return self.counts
+
+    def submit(self, base, is_first):
+        how, job, count = "submission", None, 0
+        for attempt in range(4):
+            self.clock += 1000
+            job, count = (job, count + 1) if how == "requeue" else (self.clock // 1000, 0)
+            slurm = {"SLURM_JOB_ID": str(job), "SLURM_RESTART_COUNT": str(count)} if self.has_slurm else {}
+            self.log.append(f"{how} {slurm}")
+            self.is_rerun = not is_first
+            if not self.attempt(base, how, slurm, is_cut=attempt < 3 and self.random.random() < 0.75):
+                return
+            how = self.random.choice(["requeue"] * 3 * self.has_slurm + ["new pod", "new pod", "given up"])
+            if how == "given up":
+                return
+
+    def attempt(self, base, how, slurm, is_cut):
+        """Run the batch script, and return whether it was interrupted."""
+        trials = [(number, trial) for number, trial in enumerate(self.trials(base))]
+        trials = [one for one in trials if not (self.skips and one[1].experiment in self.done)]
+        if is_cut and trials:
+            trials = trials[: self.random.randint(1, len(trials))]
+            fate = self.random.choice(["saves", "saves", "dies", trials[-1][1].fate])
+            trials[-1] = trials[-1][0], trials[-1][1]._replace(fate=fate)
+        for group in [trials] if self.in_one_process and trials else ([one] for one in trials):
+            number, first = group[0]
+            arguments = ["--argument", str(first.experiment.argument), "--steps", str(first.until)]
+            arguments += ["--run-name", f"exp-{self.clock}"] * self.is_dated
+            folder = f"run-{number}" if self.shape == "sweep" and self.way.endswith("named") else "run"
+            variables = slurm | {"VARIABLE": str(first.experiment.variable)}
+            process = Process(
+                self.way, arguments, variables, [one for _, one in group], folder, how == "new pod"
+            )
+            for trial, outcome in zip(process.trials, self.site.run(process), strict=False):
+                self.log.append(f"  {folder} {trial} -> {outcome}")
+                self.judge(trial, outcome, folder, how)
+                if outcome.refusal:
+                    return False
+        return is_cut
+
+    def trials(self, base):
+        for number in range({"one": 1, "sweep": 3, "stages": 2}[self.shape]):
+            experiment = replace(base, **{self.swept: getattr(base, self.swept) + number})
+            until = STEPS * (number + 1) if self.shape == "stages" and not self.is_alone else STEPS
+            name = f"trial-{number}" if self.has_names and self.is_alone else "job"
+            yield Trial(experiment, until, name, "breaks" if self.breaks else "finishes")
+
+    def judge(self, trial, outcome, folder, how):
+        own, place = trial.experiment, "" if self.is_alone else folder
+        self.counts["starts"] += 1
+        if outcome.refusal:
+            self.counts["refusals"] += 1
+            self.expect(not self.is_honest(how), "an honest sequence is refused")
+            self.expect("to begin" in outcome.refusal, "a refusal does not say how to begin anew")
+            return
+        trains = outcome.step < trial.until
+        if others := outcome.trained_by - {own}:
+            # A named folder names its job for a start that trains, and a stage names those before it.
+            is_named = self.way.endswith("named") and (trains or self.finished.get(place) != outcome.step)
+            is_named |= self.way.endswith("named") and own in outcome.trained_by
+            self.expect(is_named, f"it {'trains from' if trains else 'exports'} another experiment's state")
+            self.counts["named"] += bool(others)
+        date = self.interrupted.get((own, place))
+        # A new submission with another date has another command.
+        if date is not None and (not self.is_dated or (how == "requeue" and date == self.clock - 1000)):
+            self.expect(outcome.step, f"after a {how}, it begins anew beside its checkpoint")
+            self.counts["continued"] += 1
+        if trial.fate == "saves" and outcome.step < trial.until - 1:
+            self.interrupted[own, place] = self.clock
+        elif trial.fate in ("finishes", "breaks"):
+            self.interrupted.pop((own, place), None)
+            self.done.add(own)
+            if trains:
+                self.finished[place] = trial.until
+
+    def is_honest(self, how):
+        """Whether the manual promises that this sequence meets no refusal."""
+        if self.is_dated:
+            return self.shape == "one" and not self.is_changed and (self.is_alone and not self.breaks)
+        if not self.is_alone:
+            return not self.is_changed and (self.shape == "one" or self.way.endswith("named"))
+        if self.shape == "one" or self.has_names:
+            return True
+        if self.swept == "loss":
+            return self.in_one_process and not self.skips
+        return not (self.breaks and self.swept != "rate") and (self.swept != "seed" or self.in_one_process)
+
+    def expect(self, condition, problem):
+        if not condition:
+            raise Broken(f"{self.way}: {problem}", "\n".join(self.log))
