@@ -51,7 +51,7 @@ class Span(NamedTuple):
     stored_bytes: int
 
 
-class Block(msgspec.Struct, eq=False):
+class Block(msgspec.Struct, eq=False, gc=False):
     """Describes one part of a segment of GPU memory, which is either free or holds one allocation.
 
     requested:   bytes that were asked for; 0 while it is free
@@ -133,7 +133,7 @@ class Allocator:
 
     def allocate(self, requested: int, stream: Stream, graph_pool: int = 0, purpose: str = "") -> Block:
         """Return the smallest free block that fits, or one from a new segment. Raises MemoryError."""
-        size = _round_up(requested, ALIGNMENT)
+        size = requested + -requested % ALIGNMENT
         allocated = self.allocated
         if allocated.current + size > self.limit_bytes:
             raise self._out_of_memory(size)
@@ -149,9 +149,10 @@ class Allocator:
         kept_bytes = 0 if size <= SMALL_BYTES or self.expandable else SMALL_BYTES
         if block.size - size > kept_bytes:
             self._split(block, size)
-        block.requested, block.has_values, block.constant, block.written = requested, None, None, False
-        block.invented = False
-        block.dtype, block.spans, block.missed_writes = None, [], 0
+        block.requested = requested
+        block.has_values = block.constant = block.dtype = None
+        block.written = block.invented = False
+        block.spans, block.missed_writes = [], 0
         allocated.add(block.size)
         self.requested.add(requested)
         self.count.add(1)
@@ -175,10 +176,12 @@ class Allocator:
         block.history.free(block.address, block.address + block.requested, awaited)
         block.requested, block.recorded_streams = 0, ()
         free = self._free[block.pool]
-        for other in (block.previous, block.next):
-            if other is not None and not other.requested:
-                del free[bisect_left(free, (other.size, other.address))]
-                block = _merge(other, block) if other is block.previous else _merge(block, other)
+        if (other := block.previous) is not None and not other.requested:
+            del free[bisect_left(free, (other.size, other.address))]
+            block = _merge(other, block)
+        if (other := block.next) is not None and not other.requested:
+            del free[bisect_left(free, (other.size, other.address))]
+            block = _merge(block, other)
         insort(free, (block.size, block.address, block))
 
     def peak_by_purpose(self) -> dict[str, int]:

@@ -6,6 +6,7 @@ Unfused attention would keep a matrix of scores for the backward pass, and overs
 from __future__ import annotations
 
 import math
+from functools import cache
 from typing import Any
 
 import torch
@@ -44,6 +45,7 @@ def _suits_flash(q: Tensor, v: Tensor, mask: Tensor | None) -> bool:
     return mask is None and sized and not _before_ampere()
 
 
+@cache
 def _before_ampere() -> bool:
     return torch.cuda.get_device_capability() < (8, 0)
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 import torch
-from torch import Tensor
+from torch import Generator, Tensor, get_default_dtype
 
 
-class Call(msgspec.Struct):
+class Call(msgspec.Struct, gc=False):
     """Holds an operator's arguments as the dispatcher passes them. Tensors may be inside lists, and arguments
     that have their default value may be missing."""
 
@@ -28,7 +28,7 @@ class Call(msgspec.Struct):
 
     def signature(self, with_floats: bool) -> tuple[tuple[Any, ...], list[Tensor]]:
         """Return a cache key with all that the shapes of the results depend on, and the tensors in order."""
-        key: list[Any] = [torch.get_default_dtype()]
+        key: list[Any] = [get_default_dtype()]
         tensors: list[Tensor] = []
         _describe(self.args, with_floats, key, tensors)
         if self.kwargs:
@@ -45,7 +45,7 @@ def _describe(values: Iterable[Any], with_floats: bool, key: list[Any], tensors:
         elif (kind := type(value)) is list:
             key += kind, len(value)
             _describe(value, with_floats, key, tensors)
-        elif kind is torch.Generator or (kind is float and not with_floats):
+        elif kind is Generator or (kind is float and not with_floats):
             key.append(kind)
         else:
             key += kind, value
@@ -59,7 +59,7 @@ def _moved(device: str, convert: Callable[[Tensor], Tensor], value: Any) -> Any:
         return [_moved(device, convert, item) for item in value]
     if type(value) is torch.device:
         return torch.device(device)
-    return None if type(value) is torch.Generator else value
+    return None if type(value) is Generator else value
 
 
 def operator_named(namespace: str, name: str) -> Any:

@@ -36,17 +36,19 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
         into = machine.access(
             target, True, written.dtype in INDEX_TYPES and out_of.exact and source.is_contiguous(), written
         )
-        stream = machine.backend.current_stream((read if read.is_cuda else written).device.index)
+        stream = other = machine.backend.current_stream((read if read.is_cuda else written).device.index)
         crosses = read.is_cuda != written.is_cuda
-        other = stream if crosses else machine.backend.current_stream(written.device.index)
-        _order(machine, other, stream)
+        if not crosses and read.device != written.device:
+            other = machine.backend.current_stream(written.device.index)
+            _order(machine, other, stream)
         machine.enqueue("copy_", stream, (out_of, into), _work(written, read))
         if action := _action(machine, into, out_of):
             machine.submit(stream, action)
         if machine.has_witnesses and not (into.has_values and out_of.has_values):
             for action in witnesses.follow_copy(machine, into, out_of):
                 machine.submit(stream, action)
-        _order(machine, stream, other)
+        if other != stream:
+            _order(machine, stream, other)
         if crosses:
             if pinned := (out_of if written.is_cuda else into).block:
                 machine.record_stream(pinned.address, stream)
@@ -56,9 +58,8 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
 
 
 def _order(machine: Machine, earlier: Stream, later: Stream) -> None:
-    if earlier != later:
-        machine.streams.wait(later, machine.streams.clocks[earlier])
-        machine.recorder.order(earlier, later)
+    machine.streams.wait(later, machine.streams.clocks[earlier])
+    machine.recorder.order(earlier, later)
 
 
 @lru_cache(MAX_WORKS)
@@ -73,7 +74,7 @@ def _work(written: Layout, read: Layout) -> Work:
 
 
 def _action(machine: Machine, into: Access, out_of: Access) -> Action | None:
-    if into.has_values and out_of.has_values:
+    if (keeps := into.has_values) and out_of.has_values:
         machine.computed += 1
         source = out_of.tensor.clone() if out_of.block is None else shared_view(out_of.tensor)
         return partial(shared_view(into.tensor).copy_, source)
@@ -82,7 +83,7 @@ def _action(machine: Machine, into: Access, out_of: Access) -> Action | None:
     if not into.layout.is_inexact:
         source = host_view(out_of.tensor) if out_of.has_values else placeholders.uniform(out_of)
         constant = source[(0,) * source.ndim].to(into.tensor.dtype).item()
-    if into.block is not None and not into.has_values:
+    if into.block is not None and not keeps:
         into.block.constant = None if into.layout.is_inexact else constant
         return None
     if not into.tensor.is_cuda and into.tensor.nbytes > machine.compute_bytes and not constant:

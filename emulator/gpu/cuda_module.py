@@ -241,6 +241,10 @@ def _patch_memory(machine: Machine) -> None:
         for statistic in _statistics(allocator(device)).values():
             statistic.allocated, statistic.at_reset = 0, statistic.current
 
+    def set_fraction(share: float, device: int) -> None:
+        machine.memory_fractions[device] = share
+        machine.set_limits()
+
     def empty_cache() -> None:
         with machine.lock:
             for device in range(machine.count):
@@ -265,7 +269,7 @@ def _patch_memory(machine: Machine) -> None:
         _cuda_resetAccumulatedMemoryStats=reset_totals, _accelerator_resetAccumulatedStats=reset_totals,
         _cuda_emptyCache=empty_cache, _accelerator_emptyCache=empty_cache,
         _accelerator_isAllocatorInitialized=lambda: True, _cuda_getAllocatorBackend=lambda: "native",
-        _cuda_setMemoryFraction=lambda share, device: machine.memory_fractions.__setitem__(device, share),
+        _cuda_setMemoryFraction=set_fraction,
         _cuda_getMemoryFraction=machine.memory_fractions.__getitem__,
         _cuda_record_memory_history=refused("torch.cuda.memory._record_memory_history"),
         _cuda_memorySnapshot=refused("torch.cuda.memory._snapshot"),

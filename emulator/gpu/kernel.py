@@ -13,6 +13,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -65,6 +66,7 @@ class Shapes(msgspec.Struct):
                   layout, whether it is written, and whether real values may make it keep more indices
     work:         for the timing model
     model_flops:  for MFU
+    has_variants: whether torch's settings, such as TF32, can change the kind of ``work``
     has_indices:  whether the kernel asserts that an argument is in a range
     """
 
@@ -74,7 +76,8 @@ class Shapes(msgspec.Struct):
     uses: list[tuple[int, Layout, bool, bool]]
     work: Work
     model_flops: int
-    has_indices: bool
+    has_variants: bool
+    has_indices: bool = False
 
 
 class Plan(msgspec.Struct):
@@ -125,7 +128,8 @@ class Kernel:
         self._plans: dict[Any, Plan] = {}
 
     def run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        with self._machine.lock, DisableTorchFunction(), self._key_guard:
+        machine = self._machine
+        with machine.lock, DisableTorchFunction(), self._key_guard:
             for at in self._wrapped:
                 if at < len(args) and type(args[at]) in NUMBERS:
                     args = _with_tensor(args, at)
@@ -135,13 +139,17 @@ class Kernel:
             call = Call(args, kwargs)
             signature, tensors = call.signature(self._with_floats)
             plan = self._plans.get(signature) or self._new_plan(signature, call)
-            stream = self._machine.backend.current_stream(plan.device)
+            stream = machine.backend.current_stream(plan.device)
             if self._checks_numbers:
                 refusals.check_numbers(self._name, self._named(call))
             for target, source, same_is_safe in plan.apart:
                 refusals.check_overlap(tensors[target], tensors[source], same_is_safe)
             if shapes := plan.shapes or self._find_shapes(plan, call, tensors):
-                result = self._launch(call, tensors, plan, shapes, stream)
+                outer, machine.kernel_frame = machine.kernel_frame, machine.kernel_frame or sys._getframe(1)
+                try:
+                    result = self._launch(call, tensors, plan, shapes, stream)
+                finally:
+                    machine.kernel_frame = outer
             else:
                 result = self._run_at_once(call, stream)
         if not self._returned:
@@ -168,8 +176,7 @@ class Kernel:
             exact = may_be_exact and _are_exact(accesses[: len(plan.read)])
             accesses.append(access := machine.access(tensors[at], writes, exact, layout))
             computable = computable and access.has_values
-        work = shapes.work
-        if work.flops:  # A CUDA graph adds its operations to the machine's at each replay.
+        if (work := shapes.work).flops:  # A CUDA graph adds its operations to the machine's at each replay.
             (machine.capturing(stream) or machine).flops += work.flops
         actions = list(self._index_checks(call)) if shapes.has_indices else []
         if self._chooses and self._routes(self._named(call), accesses):
@@ -186,7 +193,9 @@ class Kernel:
             machine.on_skip(self._name)
             actions += self._skip(call, accesses[len(plan.read) :])
         machine.count_flops(shapes.model_flops)
-        machine.enqueue(self._name, stream, accesses, workloads.as_configured(work, machine.model))
+        if shapes.has_variants:
+            work = workloads.as_configured(work, machine.model)
+        machine.enqueue(self._name, stream, accesses, work)
         if not plan.read and self._name in ("fill_", "zero_"):  # It forgets what the block held before.
             _mark_exact(accesses[0])
         if actions:
@@ -335,7 +344,9 @@ class Kernel:
         for at in (*plan.written, *range(len(tensors), len(own))):
             uses.append((at, own[at], True, own[at].dtype in INDEX_TYPES and own[at].shape.numel() <= most))
         sizes = [(at, meta.shape) for at, meta in resized.items()]
-        return result, Shapes(new, layouts, sizes, uses, work, model_flops, False)
+        return result, Shapes(
+            new, layouts, sizes, uses, work, model_flops, work.kind not in ("memory", "strided")
+        )
 
     # -- values --------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ from functools import lru_cache
 
 import msgspec
 import torch
-from torch import Tensor
+from torch import Tensor, empty_strided
 
 MAX_LAYOUTS = 1 << 16
 
@@ -31,7 +31,7 @@ class Layout(msgspec.Struct, eq=False, gc=False):
     span_bytes: int
 
     def empty(self) -> Tensor:
-        return torch.empty_strided(self.shape, self.strides, dtype=self.dtype, device=self.device)
+        return empty_strided(self.shape, self.strides, dtype=self.dtype, device=self.device)
 
     def on(self, device: torch.device | str) -> Layout:
         return _layout(self.shape, self.strides, self.dtype, torch.device(device))

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from types import FrameType
 from typing import Any
 from weakref import WeakSet
 
@@ -138,6 +139,7 @@ class Machine:
     fault:       if set, it is called before each kernel, to raise an error or to hang
     has_witnesses: whether large tensors have witnesses (``witnesses.py``)
     new_blocks:  during an update, the blocks that have got their first witness in it; otherwise None
+    kernel_frame: the outermost frame of the kernel that holds the lock, where searches of the stack begin
     on_skip:     called with the name of each kernel whose results are placeholders
     on_substitute: called once for each part of the program that is not run as on a GPU; its arguments
                    describe that part and what runs instead
@@ -183,6 +185,7 @@ class Machine:
         self._warned: set[str] = set()
         self.in_flight = WeakSet[InFlight]()
         self.fault: Action | None = None
+        self.kernel_frame: FrameType | None = None
         self.has_witnesses = False
         self.new_blocks: set[Block] | None = None
         self.expert_skew = EXPERT_SKEW
@@ -241,10 +244,12 @@ class Machine:
     def usable_bytes(self) -> int:
         return self.model.memory_bytes - self.has_context * allowance_bytes(len(self.communicators))
 
-    def _limit_bytes(self, device: int) -> int:
-        if self.memory_errors is not None and self.allocators[device].failures >= self.memory_errors:
-            return UNLIMITED_BYTES
-        return min(self.usable_bytes, int(self.memory_fractions[device] * self.model.memory_bytes))
+    def set_limits(self) -> None:
+        """Tell each allocator its limit. Call it after a change of anything that the limit follows from."""
+        for allocator, fraction in zip(self.allocators, self.memory_fractions, strict=True):
+            allocator.limit_bytes = min(self.usable_bytes, int(fraction * self.model.memory_bytes))
+            if self.memory_errors is not None and allocator.failures >= self.memory_errors:
+                allocator.limit_bytes = UNLIMITED_BYTES
 
     def end_step(self) -> None:
         """Note the memory that a step has left. The program has survived any earlier out-of-memory error."""
@@ -275,14 +280,16 @@ class Machine:
             device, capture = stream % MAX_DEVICES, self.capture and self.capturing(stream)
             self.use(device)
             allocator = self.allocators[device]
-            allocator.limit_bytes = self._limit_bytes(device)
             if not allocator.peak_bytes:  # programs set these until their first allocation
+                self.set_limits()
                 settings = os.getenv("PYTORCH_CUDA_ALLOC_CONF", "") + os.getenv("PYTORCH_ALLOC_CONF", "")
                 allocator.expandable = "expandable_segments:True" in settings
             reserved_bytes = allocator.peak_reserved_bytes
+            purpose = origin(size, self.kernel_frame)
             try:
-                block = allocator.allocate(size, stream, capture.pool if capture else 0, origin(size))
+                block = allocator.allocate(size, stream, capture.pool if capture else 0, purpose)
             except MemoryError as error:
+                self.set_limits()
                 self.on_out_of_memory()
                 where = f"Rank {os.getenv('RANK', '0')}, GPU {device}, at {program_place()}"
                 raise MemoryError(f"CUDA out of memory. {error} {where}") from None
@@ -310,15 +317,20 @@ class Machine:
                 self._events.pop(-address, None)
                 continue
             block = self._blocks.pop(address, None) or self._pinned.pop(address)
-            awaited: Clock = {}
-            for stream in block.recorded_streams:
-                join(awaited, self.streams.clocks[stream])  # with all that this stream has waited for
-                with PlainTorch():
-                    self.streams.execute(self.streams.clocks[stream])
+            awaited = self._await_streams(block) if block.recorded_streams else None
             owner = block.pool[0]
             (self.pinned_memory if owner == HOST else self.allocators[owner % MAX_DEVICES]).free(
                 block, awaited
             )
+
+    def _await_streams(self, block: Block) -> Clock:
+        """Run and return the work for which ``record_stream`` holds a freed block back."""
+        awaited: Clock = {}
+        for stream in block.recorded_streams:
+            join(awaited, self.streams.clocks[stream])  # with all that this stream has waited for
+            with PlainTorch():
+                self.streams.execute(self.streams.clocks[stream])
+        return awaited
 
     def _move(self, target: int, source: int, size: int) -> None:
         """Copy the content of a resized storage from its old block to its new one."""
@@ -358,11 +370,12 @@ class Machine:
         """
         layout = layout or layout_of(tensor)
         address = tensor.data_ptr()
+        offset: Any = tensor.storage_offset()
         if not layout.nbytes:
             block = None
         elif not layout.is_cuda:
             block = self._pinned_block(address)
-        elif (block := self._blocks.get(address - int(tensor.storage_offset()) * layout.item_bytes)) is None:
+        elif (block := self._blocks.get(address - offset * layout.item_bytes if offset else address)) is None:
             raise RuntimeError(f"CUDA error: illegal memory access: {list(tensor.shape)} has no storage")
         elif block.has_values is None:
             block.dtype = layout.dtype
@@ -385,16 +398,19 @@ class Machine:
             work = work or Work(name, "memory", bytes=sum(distinct_bytes(each.tensor) for each in accesses))
             self.recorder.add_work(recording.LAUNCH, stream, work)
         spread_invented(accesses)
-        for access in accesses if self.has_witnesses else ():
-            if access.writes and access.block is not None and not access.has_values:
-                access.block.missed_writes += 1  # ``witnesses.follow`` takes that back
-        operation = Operation(name, program_place(), stream, self.streams.tick(stream))
+        if self.has_witnesses:
+            for access in accesses:
+                if access.writes and access.block is not None and not access.has_values:
+                    access.block.missed_writes += 1  # ``witnesses.follow`` takes that back
+        streams = self.streams
+        operation = Operation(name, program_place(self.kernel_frame), stream, streams.tick(stream))
         for access in accesses if self._checks_races else ():
             if (block := access.block) is not None:
-                block.written |= access.writes
-                region = access.address, access.layout, access.writes
-                for race in block.history.access(operation, region, self.streams):
-                    self._report(race)
+                if writes := access.writes:
+                    block.written = True
+                if races := block.history.access(operation, (access.address, access.layout, writes), streams):
+                    for race in races:
+                        self._report(race)
 
     def as_hardware(self, damage: Action) -> None:
         """Run ``damage``, which corrupts GPU memory, with race detection off. It imitates a hardware fault,
@@ -432,7 +448,7 @@ class Machine:
     def submit(self, stream: Stream, action: Action) -> None:
         """Schedule ``action``, which computes the operation last enqueued on ``stream``, or add it to the
         CUDA graph that is being captured. The caller holds the lock."""
-        if capture := self.capturing(stream):
+        if capture := self.capture and self.capturing(stream):
             capture.actions.append(action)
         else:
             self.streams.submit(stream, action)

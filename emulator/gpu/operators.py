@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
@@ -77,11 +77,15 @@ def _for_each(machine: Machine, name: str, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _lazy_kernel(machine: Machine, name: str) -> Callable[..., Any]:
-    @cache
-    def kernel() -> Kernel:
-        return Kernel(machine, operator_named("aten", name))
+    kernel: Kernel | None = None
 
-    return lambda *args, **kwargs: kernel().run(args, kwargs)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        nonlocal kernel
+        if kernel is None:
+            kernel = Kernel(machine, operator_named("aten", name))
+        return kernel.run(args, kwargs)
+
+    return run
 
 
 def _record_stream(machine: Machine, tensor: Tensor, stream: torch.Stream) -> None:

@@ -8,6 +8,7 @@ from functools import cache, lru_cache
 from types import FrameType
 
 import torch
+from torch._C import _current_graph_task_id
 
 from .models import MIB
 from .places import program_place
@@ -19,34 +20,37 @@ _LIBRARIES = {
     "nn/parallel/distributed.py": "DDP's buffers",
     "optim/": "temporaries of the optimizer",
 }
-_CALL = torch.nn.Module._wrapped_call_impl
+# These tell the frame of a module's call without ``f_code``, which calls every audit hook.
 _MODULE_GLOBALS = vars(torch.nn.modules.module)
+_CALL_LINES = {line for *_, line in torch.nn.Module._wrapped_call_impl.__code__.co_lines()}
 
 
-def origin(size: int) -> str:
+def origin(size: int, start: FrameType | None) -> str:
     """Return a label that says what the running code allocates ``size`` bytes for.
 
-    The label comes from the call stack. It names the innermost caller that is either a ``torch.nn.Module`` of
-    the program, or a part of torch that keeps buffers. Parameters, gradients and the optimizer's state are
-    labelled later, when an optimizer steps.
+    The label comes from the call stack, which is searched from ``start`` or else from the caller. It names
+    the innermost caller that is either a ``torch.nn.Module`` of the program, or a part of torch that keeps
+    buffers. Parameters, gradients and the optimizer's state are labelled later, when an optimizer steps.
     """
     if size < MIB:
         return SMALL
-    frame: FrameType | None = sys._getframe(1)
+    frame: FrameType | None = start or sys._getframe(1)
     built_in = ""
     while frame is not None:
-        if (names := frame.f_globals) is _MODULE_GLOBALS and frame.f_code is _CALL.__code__:
+        names = frame.f_globals
+        if names is not _MODULE_GLOBALS:
+            if library := _library(names.get("__file__")):
+                return built_in or library
+        elif frame.f_lineno in _CALL_LINES:
             kind: type = type(_unwrapped(frame.f_locals["self"]))
             label, is_built_in = _activations(kind)
             if not is_built_in:
                 return label
             built_in = built_in or label
-        elif library := _library(names.get("__file__")):
-            return built_in or library
         frame = frame.f_back
     if in_backward() and not built_in:
         return "temporaries of the backward pass"
-    return built_in or f"tensors from {program_place()}"
+    return built_in or f"tensors from {program_place(start)}"
 
 
 @lru_cache(1024)
@@ -63,7 +67,7 @@ def _unwrapped(module: torch.nn.Module) -> torch.nn.Module:
 
 
 def in_backward() -> bool:
-    return torch._C._current_graph_task_id() != -1
+    return _current_graph_task_id() != -1
 
 
 @cache

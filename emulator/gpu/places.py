@@ -9,29 +9,36 @@ from functools import cache
 from types import FrameType
 
 import torch
+from torch._C import _current_autograd_node
 
 _HERE = os.path.dirname(__file__) + os.sep
 _LIBRARY = (_HERE, os.path.dirname(torch.__file__) + os.sep, contextlib.__file__, "<frozen")
+_places: dict[tuple[str | None, int], str] = {}
 
 
-def program_place() -> str:
-    """Return ``file:line`` of the innermost frame outside torch, or else the running node of autograd."""
-    frame: FrameType | None = sys._getframe(1)
+def program_place(start: FrameType | None = None) -> str:
+    """Return ``file:line`` of the innermost frame outside torch, or else the running node of autograd.
+
+    The search begins at ``start``, or else at the caller.
+    """
+    frame: FrameType | None = start or sys._getframe(1)
     while frame is not None:
-        # Reading ``f_code`` calls every audit hook, so the module's file rules a frame out first.
-        if _program_file(frame.f_globals.get("__file__")) and (
-            name := _program_file(frame.f_code.co_filename)
-        ):
-            return f"{name}:{frame.f_lineno}"
+        file = frame.f_globals.get("__file__")
+        if file is None or _program_file(file):
+            line = file, frame.f_lineno
+            # Reading ``f_code`` calls every audit hook, so it is done once for each line of a file.
+            if file is None or line not in _places:
+                name = _program_file(frame.f_code.co_filename)
+                _places[line] = name and f"{name}:{frame.f_lineno}"
+            if place := _places[line]:
+                return place
         frame = frame.f_back
-    node = torch._C._current_autograd_node()
+    node = _current_autograd_node()
     return "a thread of torch" if node is None else f"{node.name()} of the backward pass"
 
 
 @cache
-def _program_file(path: str | None) -> str:
-    if path is None:
-        return "generated code"
+def _program_file(path: str) -> str:
     if path.startswith(_LIBRARY):
         return ""
     return path.rpartition("site-packages" + os.sep)[2].removeprefix(os.getcwd() + os.sep)

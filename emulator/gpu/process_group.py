@@ -168,8 +168,9 @@ class MockGroup(_Group):  # type: ignore[misc]
                 machine.enqueue(
                     name, stream_key(stream), touched, timed or self._timed(name, inputs, outputs)
                 )
-                if gpu and self._size > 1:
+                if gpu and self._size > 1 and self._name not in machine.communicators:
                     machine.communicators.add(self._name)
+                    machine.set_limits()
                 for access in accesses:
                     if access.block is not None and stream is self._streams.get(device):
                         machine.record_stream(access.block.address, stream_key(stream))

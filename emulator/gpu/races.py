@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable, Iterator
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeAlias
 
@@ -82,38 +83,41 @@ class History(msgspec.Struct, gc=False):
     freed: dict[Stream, tuple[int, int, Operation]] = {}
     live: dict[Stream, dict[Region, Operation]] = {}
 
-    def access(self, operation: Operation, region: Region, streams: Streams) -> list[Race]:
+    def access(self, operation: Operation, region: Region, streams: Streams) -> Iterable[Race]:
         """Record an access, and return the races that it is part of."""
-        own, races = operation.stream, []
-        for stream in self.live:
-            if stream != own:
-                ordered = streams.ordered_ticks(stream, own)
-                for other, earlier in reversed(self.live[stream].items()):
-                    if earlier.tick <= ordered:
-                        break
-                    if _conflict(region, other):
-                        races.append(Race(earlier, operation, False))
-                        break
-        address, layout, writes = region
-        for stream in self.freed if writes else ():
-            if stream != own:
-                start, end, earlier = self.freed[stream]
-                overlaps = address < end and start < address + layout.span_bytes
-                if overlaps and earlier.tick > streams.ordered_ticks(stream, own):
-                    races.append(Race(earlier, operation, True))
-        if accesses := self.live.get(own):
+        own = operation.stream
+        if own in self.live:
+            accesses = self.live[own]
             accesses.pop(region, None)
             accesses[region] = operation
             if len(accesses) > MAX_REGIONS:
                 del accesses[next(iter(accesses))]
         else:
             self.live[own] = {region: operation}
-        return races
+        has_others = len(self.live) > 1 or (region[2] and len(self.freed) > (own in self.freed))
+        return self._races(operation, region, streams) if has_others else ()
+
+    def _races(self, operation: Operation, region: Region, streams: Streams) -> Iterator[Race]:
+        own = operation.stream
+        for stream, accesses in self.live.items():
+            if stream != own:
+                ordered = streams.ordered_ticks(stream, own)
+                for other, earlier in reversed(accesses.items()):
+                    if earlier.tick <= ordered:
+                        break
+                    if _conflict(region, other):
+                        yield Race(earlier, operation, False)
+                        break
+        address, layout, writes = region
+        for stream, (start, end, earlier) in self.freed.items() if writes else ():
+            if stream != own and address < end and start < address + layout.span_bytes:
+                if earlier.tick > streams.ordered_ticks(stream, own):
+                    yield Race(earlier, operation, True)
 
     def free(self, start: int, end: int, awaited: Clock | None) -> None:
         """Note that the block's tensor was freed. The work that ``awaited`` covers ends before any reuse."""
-        for stream, accesses in self.live.items():
-            _, last = accesses.popitem()
+        for stream in self.live:
+            _, last = self.live[stream].popitem()
             if not awaited or last.tick > awaited.get(stream, 0):
                 self.freed[stream] = start, end, last
         self.live.clear()

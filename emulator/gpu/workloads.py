@@ -201,8 +201,6 @@ def attention_flops(query: Sequence[int], keys: int, backward: bool) -> int:
 
 def as_configured(work: Work, model: Model) -> Work:
     """Return ``work`` with the kernel kind, such as TF32, that torch's settings select on this GPU."""
-    if work.kind in ("memory", "strided"):
-        return work
     if model.before_ampere:
         return work._replace(kind="product_32") if work.kind == "convolution_32" else work
     if work.kind == "product_32" and torch.backends.cuda.matmul.fp32_precision == "tf32":
