@@ -9,7 +9,7 @@ import time
 from typing import Final
 
 from ftruntime.train.feeds.bookmarks import Bookmarks
-from ftruntime.train.feeds.content import fingerprint
+from ftruntime.train.feeds.content import quick_fingerprint
 from ftruntime.train.feeds.iterated import IteratedFeed
 from ftruntime.train.feeds.shard_reader import IDLE, ShardReader
 
@@ -38,4 +38,4 @@ class ExtraLoaders:
 def batch_hash(reader: ShardReader, number: int = 0) -> str:
     """Return the hash of a batch, or "" for a dummy batch."""
     content, _ = reader.get(number)
-    return "" if content is IDLE else fingerprint(content)
+    return "" if content is IDLE else quick_fingerprint(content)

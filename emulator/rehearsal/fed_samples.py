@@ -8,7 +8,7 @@ import torch
 
 from ftruntime.driver.worker import Fed
 from ftruntime.train.feeds import Batch
-from ftruntime.train.feeds.content import fingerprint
+from ftruntime.train.feeds.content import quick_fingerprint
 from ftruntime.train.feeds.iterated import IteratedFeed
 from ftruntime.train.feeds.shard_reader import ShardReader
 from ftruntime.train.model.layout import SAME_SAMPLES, ReplicaLayout
@@ -67,7 +67,7 @@ class StreamCheck:
                 runs.append((stream, start, count))
                 continue
             expected = self._read(shard, number)
-            if expected == (fingerprint(batch.content) if batch.samples else ""):
+            if expected == (quick_fingerprint(batch.content) if batch.samples else ""):
                 runs.append((stream, start, count))
                 continue
             del self._readers[shard]

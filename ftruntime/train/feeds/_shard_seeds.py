@@ -46,7 +46,7 @@ from ._passes import END, Passes
 from ._progress import Progress
 from ._rank_split import row_of
 from .bookmarks import NO_PAST
-from .content import fingerprint, leaves, seeded
+from .content import leaves, quick_fingerprint, seeded
 from .workers import inner_loader
 
 _BATCHES: Final = 3
@@ -383,10 +383,12 @@ class _Observer:
                 if (content := passes.read(offset)) is END:
                     break
                 trace.append(point())
-                batches.append(fingerprint(content))
+                batches.append(quick_fingerprint(content))
                 for index in range(batch):
                     values = leaves(row_of(content, index, batch))
-                    rows.append([*map(fingerprint, islice(values, _MAX_FIELDS)), fingerprint([*values])])
+                    rows.append(
+                        [*map(quick_fingerprint, islice(values, _MAX_FIELDS)), quick_fingerprint([*values])]
+                    )
         with passes.generators.active():
             trace.append(_present_point())
         used = reduce(or_, (differing(self._before, point.keys) for point in trace))

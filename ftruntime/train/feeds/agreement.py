@@ -13,7 +13,7 @@ from ftruntime.data import SampleId
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.replica_collectives import gathered, held_in_groups, largest
 
-from .content import fingerprint
+from .content import quick_fingerprint
 from .damage import SampleError
 from .feed import Batch
 
@@ -47,7 +47,9 @@ class Agreement:
         call it; on a mismatch all raise the same SampleError or ConfigError."""
         if not (self._first or (self._may_skip and largest(any(batch.damaged for batch in batches)))):
             return
-        content = fingerprint([batch.content for batch in batches if batch.samples]) if self._first else ""
+        content = (
+            quick_fingerprint([batch.content for batch in batches if batch.samples]) if self._first else ""
+        )
         self._first = False
         own = _Read(self._part, [batch.damaged for batch in batches], content)
         if self._sharers and held_in_groups(repr(own).encode(), self._sharers):

@@ -14,11 +14,13 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 import torch
+import xxhash
 
 from ftruntime.data.order import random_bits
 
 Key = TypeVar("Key")
 SAMPLING_S: Final = 0.5  # every start samples the data, so slow storage is asked for fewer samples
+_PIECE_BYTES: Final = 1 << 19  # a copy of this size stays in the cache, and needs no new pages
 _MOST_OBJECTS: Final = 2000
 _MOST_ITEMS: Final = 32  # of one container, which may hold all samples
 
@@ -46,18 +48,40 @@ def reseed(*key: int) -> None:
 
 def fingerprint(content: Any) -> str:
     """Return a hash of the arrays, numbers and strings in ``content``. Of other objects, only the name of the
-    type is hashed."""
+    type is hashed. Jobs store it, so it must never change."""
     digest = hashlib.blake2b(digest_size=8)
+    for piece in _pieces(content):
+        digest.update(piece)
+    return digest.hexdigest()
+
+
+def quick_fingerprint(content: Any) -> str:
+    """Return another hash of what ``fingerprint`` covers, several times as fast, for those not stored."""
+    digest = xxhash.xxh3_64()
+    for piece in _pieces(content):
+        digest.update(piece)
+    return digest.hexdigest()
+
+
+def _pieces(content: Any) -> Iterator[Any]:
     for leaf in leaves(content):
         if isinstance(leaf, torch.Tensor):
-            flat = leaf.detach().cpu().to_dense().flatten().clone(memory_format=torch.contiguous_format)
-            digest.update(flat.view(torch.uint8).numpy().tobytes())
+            yield from _tensor_pieces(leaf.detach().cpu().to_dense())
         elif isinstance(leaf, np.ndarray | np.generic) and not leaf.dtype.hasobject:
-            digest.update(leaf.tobytes())
+            yield leaf.tobytes()
         else:
             plain = isinstance(leaf, str | bytes | int | float | range)
-            digest.update(f"{leaf if plain else type(leaf).__name__!r},".encode())
-    return digest.hexdigest()
+            yield f"{leaf if plain else type(leaf).__name__!r},".encode()
+
+
+def _tensor_pieces(tensor: torch.Tensor) -> Iterator[Any]:
+    """Yield the bytes of the elements in order. A batch of images is too large to be copied whole."""
+    if tensor.nbytes <= _PIECE_BYTES:
+        yield tensor.flatten().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy()
+        return
+    rows_at_once = _PIECE_BYTES * len(tensor) // tensor.nbytes
+    for part in torch.split(tensor, rows_at_once) if rows_at_once else tensor.unbind():
+        yield from _tensor_pieces(part)
 
 
 def attributes_of(roots: list[Any]) -> str:

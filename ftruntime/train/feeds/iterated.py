@@ -44,7 +44,7 @@ from ._shard_seeds import ShardSeeds
 from ._share_ends import ShareEnds
 from .background_reader import BackgroundReader
 from .bookmarks import Bookmarks
-from .content import fingerprint, leaves, rows, seeded
+from .content import fingerprint, leaves, quick_fingerprint, rows, seeded
 from .feed import Batch, Feed, FeedState, Share, with_identity
 from .shard_lengths import ShardLengths
 from .shard_reader import IDLE, ShardReader
@@ -202,9 +202,9 @@ class IteratedFeed(Feed):
             self._seed_warnings += seeds.warnings
         has_repeated = False
         if self.state.values.get("own_seeds") and (self._is_new or self._is_whole):
-            before = fingerprint(self._first)
+            before = quick_fingerprint(self._first)
             self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
-            has_repeated = self._is_new and not largest(fingerprint(self._first) != before)
+            has_repeated = self._is_new and not largest(quick_fingerprint(self._first) != before)
         self._identity = fingerprint(self._first)
         if self._shares > 1:
             self._identity = replica_digest(self._identity.encode())
@@ -481,7 +481,8 @@ class IteratedFeed(Feed):
 
     def _check_repeats(self, shard: int) -> None:
         first = self._open_shard(shard, Bookmarks(None, 1)).get(0)[0] if shard else self._first
-        if fingerprint(first) != fingerprint(self._open_shard(shard, Bookmarks(None, 1)).get(0)[0]):
+        again = self._open_shard(shard, Bookmarks(None, 1)).get(0)[0]
+        if quick_fingerprint(first) != quick_fingerprint(again):
             raise ConfigError(
                 "the loader begins with another batch each time it is built: give it a fixed seed"
             )
