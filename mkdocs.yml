@@ -110,6 +110,7 @@ nav:
       - benchmarks/rehearsal/model_families.md
       - benchmarks/rehearsal/public_programs.md
       - benchmarks/rehearsal/published.md
+      - benchmarks/rehearsal/speed.md
       - benchmarks/scale/emulator.md
       - benchmarks/scale/load.md
       - benchmarks/scale/one_run.md

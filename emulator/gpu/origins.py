@@ -71,6 +71,6 @@ def in_backward() -> bool:
 
 
 @cache
-def _library(file: str | None) -> str:
-    path = (file or "").removeprefix(_TORCH)
+def _library(file: object) -> str:
+    path = str(file).removeprefix(_TORCH)
     return next((name for folder, name in _LIBRARIES.items() if path.startswith(folder)), "")

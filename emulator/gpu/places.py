@@ -13,7 +13,7 @@ from torch._C import _current_autograd_node
 
 _HERE = os.path.dirname(__file__) + os.sep
 _LIBRARY = (_HERE, os.path.dirname(torch.__file__) + os.sep, contextlib.__file__, "<frozen")
-_places: dict[tuple[str | None, int], str] = {}
+_places: dict[tuple[object, int], str] = {}
 
 
 def program_place(start: FrameType | None = None) -> str:
@@ -38,7 +38,8 @@ def program_place(start: FrameType | None = None) -> str:
 
 
 @cache
-def _program_file(path: str) -> str:
+def _program_file(file: object) -> str:
+    path = str(file)  # ``runpy`` leaves a Path in ``__file__``
     if path.startswith(_LIBRARY):
         return ""
     return path.rpartition("site-packages" + os.sep)[2].removeprefix(os.getcwd() + os.sep)

@@ -121,7 +121,9 @@ def train_like_the_cpu(offload, weight):
     model = copy.deepcopy(plain).cuda()
     fully_shard(model[0], mesh=mesh), fully_shard(model, mesh=mesh)
     reference, optimizer = (torch.optim.SGD(m.parameters(), 0.1, momentum=0.9) for m in (plain, model))
-    job = Trainer(model, optimizer, data=scripts.loader(), accumulation=2, offload=offload)
+    job = Trainer(
+        model, optimizer, data=scripts.loader(), accumulation=2, offload=offload, may_reset=["plain"]
+    )
     for step in job.steps(4):
         for x, y in step:
             step.backward(scripts.loss_of(model, x.cuda(), y.cuda()), weight=weight)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -35,6 +37,37 @@ def case_types_and_strides_that_cuda_refuses_are_refused_at_any_size():
     refused_at_any_size(lambda x: x[:1].expand(x.shape).copy_(x), "single memory location")
     with torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.FLASH_ATTENTION):
         refused_at_any_size(lambda x: F.scaled_dot_product_attention(x, x, x), "No available kernel")
+
+
+def case_a_call_is_refused_although_one_with_the_same_shapes_has_passed():
+    def add(x, to_itself):
+        x.view(-1)[1:].add_((x if to_itself else x.clone()).view(-1)[:-1])
+
+    def fill(x, overflows):
+        x.half().fill_(-1e9 if overflows else -1.0)
+
+    def select(x, is_outside):
+        x[torch.tensor([len(x) * is_outside], device="cuda")]
+
+    def mix(x, on_two_gpus):
+        x + x.to(f"cuda:{on_two_gpus:d}")
+
+    for call, message in {
+        add: "single memory",
+        fill: "overflow",
+        select: "range",
+        mix: "same device",
+    }.items():
+        refused_at_any_size(lambda x, call=call: [call(x, False), call(x, True)], message)
+        for width in (8, 2048):
+            call(torch.ones(width, width, device="cuda"), False)
+
+
+def case_a_refusal_names_the_line_of_generated_code_and_of_a_file_given_as_a_path():
+    source = "x = torch.ones(1024, 1024, device='cuda')\nx[torch.tensor([1024], device='cuda')]"
+    for file, names in (("first", {}), ("second", {}), ("job.py", {"__file__": Path("job.py")})):
+        with pytest.raises(IndexError, match=f"at {file}:2"):
+            exec(compile(source, file, "exec"), {"torch": torch, **names})
 
 
 def case_numbers_that_a_kernel_cannot_take_are_refused_on_large_tensors():
