@@ -500,7 +500,7 @@ def case_an_error_of_the_mock_is_not_blamed_on_the_program():
     plant = "from _fthsdp.emulator.gpu import installed\ninstalled()"
     for body in (
         f"{plant}.trend.backward_flops = None; step()",
-        f"{plant}.growth = []; gib(1)",
+        f"{plant}.before_allocation = None; gib(1)",
         "torch.cuda.MemPool()",
     ):
         summary = answer_for(body, status=3)
