@@ -100,7 +100,7 @@ def choose(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     # A restart has the FTHSDP_BEGIN_WITH of its first start, which does not say which job it is.
     if found.action is Action.REFUSE and start.given[0].id not in [job.id for job in found.twins]:
         return found
-    named = _named(start, jobs)
+    named = _named(start, jobs, found.replaced)
     return named._replace(own=named.own or found.own, replaced=named.replaced or found.replaced)
 
 
@@ -230,7 +230,7 @@ def _among(
             return False
         if not job.saved:
             return rule(case(job)) in (Action.CONTINUE, Action.TEST)
-        return rule(case(job, [job])) is not Action.BEGIN
+        return {rule(case(job)), rule(case(job, [job]))} != {Action.BEGIN}  # with or without a twin
 
     def distance(job: StoredJob) -> list[bool]:
         return [kind in changes[job.id] for kind in (Change.SETTINGS, *Change)]
@@ -288,7 +288,7 @@ def _is_rival(other: StoredJob, job: StoredJob, by_command: bool) -> bool:
     return _is_beside(other, job) and SEED in names and ARGUMENTS not in names
 
 
-def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
+def _named(start: Start, jobs: Sequence[StoredJob], retrained: StoredJob | None) -> Choice:
     """Decide what a named checkpoint means to one Trainer. All Trainers of a process see FTHSDP_BEGIN_WITH.
     If their own command has written it, each goes on with its own job. Otherwise it is their base model."""
     here, own, given = start.note, start.note.description, start.given[0]
@@ -308,8 +308,11 @@ def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     gone = {writer.id, *(job.note.replaces for job in jobs)}
     others = [job for job in jobs if job.note.process == writer.note.process and job.id not in gone]
     family = [writer, *(job for job in others if job.note.replaces != writer.id)]
+    heirs = [job for job in jobs if job.note.replaces == writer.id and job != retrained]
     has_got_name = not any(job.note.shares(here, NAME) for job in family)
-    if not here.number and (has_got_name or (len(family) == 1 and not writer.note.number)):
+    if any(job.id in start.taken or restarts(here.attempts, job.note.attempts) for job in heirs):
+        del family[0]  # another Trainer of this command has gone on from it
+    elif not here.number and (has_got_name or (len(family) == 1 and not writer.note.number)):
         is_same = state_of(writer) is State.INTERRUPTED or _changes(own, writer) in Change.SOURCE
         return branch._replace(replaced=writer if is_same else None)
     # The user has named the family, so its edits and variables do not count.
@@ -320,7 +323,7 @@ def _named(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     if found.action is not Action.BEGIN or found.own:
         return found
     why = "FTHSDP_BEGIN_WITH names a checkpoint of another Trainer of this command"
-    if not here.number:
+    if not here.number and writer in family:
         return _refusal(why, [start.given], "unset it to begin at step 0, or name a copy to branch from it")
     return Choice(Action.BEGIN, message=f"{why}, so this one begins at step 0")
 

@@ -267,6 +267,12 @@ def test_a_sweep_over_bases_gives_no_trial_the_model_of_another(starts):
     assert starts.slurm(1, name="tuned", FTHSDP_BEGIN_WITH=bases[1])[2] == str(bases[1])
 
 
+def test_a_named_checkpoint_is_not_given_to_the_trial_that_a_requeue_skips_to(starts):
+    saved = save(*starts.alone(program=Program(seed=1))[:2])
+    save(*starts.slurm(0, loop="ended", program=Program(seed=1), FTHSDP_BEGIN_WITH=saved)[:2], step=8)
+    assert not starts.slurm(1, program=Program(seed=2), FTHSDP_BEGIN_WITH=saved)[2]
+
+
 def test_a_named_checkpoint_applies_once_in_new_pods(starts):
     starts.change(arguments=["--pretrain"])
     base = save(*starts.alone(loop="ended")[:2])

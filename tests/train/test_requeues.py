@@ -129,7 +129,7 @@ REQUEUES += [(name, end) for name in ALSO_WHEN_ENDED for end in ("job.stop()", "
 OTHER_WEIGHTS = ["a seed from default_rng", "weights from NumPy", "loads its own best.pt"]
 NEED_A_NAME = {(name, "job.stop()"): (2, []) for name in OTHER_WEIGHTS}
 NEED_A_NAME |= {(name, "pass"): (0, ["0"]) for name in (*OTHER_WEIGHTS, "another DATA_DIR")}
-NEED_A_NAME["Hydra and noise of its own", "pass"] = 2, []
+NEED_A_NAME["Hydra and noise of its own", "pass"] = 1, []  # Hydra sets that status
 MAINS = {
     "bare": "{}",
     "record": "from torch.distributed.elastic.multiprocessing.errors import record\n"
@@ -213,10 +213,11 @@ def test_a_name_keeps_an_ended_job_that_no_step_can_prove(python, tmp_path, name
 def test_new_pods_and_a_new_date_continue_but_an_edit_does_not(python, tmp_path):
     write(tmp_path, before="import helper", loss="helper.SCALE * " + LOSS)
     (tmp_path / "helper.py").write_text("SCALE = 1")
-    first = python(tmp_path, "monday", SLURM_STEPS_LEFT="1")
-    second = python(tmp_path, "monday", **slurm(0), SLURM_STEPS_LEFT="1")
+    first = python(tmp_path, "monday", SLURM_STEPS_LEFT="3")
+    second = python(tmp_path, "monday", **slurm(0), SLURM_STEPS_LEFT="2")
     third = python(tmp_path, "tuesday", **slurm(1), SLURM_STEPS_LEFT="1")
     assert second.printed("began") + third.printed("began") == [saved_step(first), saved_step(second)]
+    assert 0 < int(saved_step(first)) < int(saved_step(second))
     (tmp_path / "helper.py").write_text("SCALE = 22")
     before = {path: path.read_bytes() for path in tmp_path.glob("checkpoints-*/**/*") if path.is_file()}
     refused = python(tmp_path, "tuesday", **slurm(2))

@@ -30,7 +30,7 @@ from ftruntime.train.checkpoints.restore import copy_of, load_state
 from ftruntime.train.loop.body import Body
 from ftruntime.train.membership.environment import environment
 from ftruntime.train.membership.standalone import Standalone
-from ftruntime.train.model.bucket_groups import sampled_elements
+from ftruntime.train.model.bucket_groups import local, sampled_elements
 from ftruntime.train.model.replica_collectives import largest
 from ftruntime.train.state.optimizers import options
 from ftruntime.train.state.trainee import TorchTrainee
@@ -102,10 +102,12 @@ class StepRecorder:
             return [one._version for one in tensors], repr(elements)
 
         gradients = [param.grad for param in trainee.params if param.grad is not None]
+        # A teacher is frozen. Quantised parameters have no elements that could be sampled.
+        params = [param for param in trainee.content.param_names if type(local(param)) is Tensor]
         settings = [options(group) for group in trainee.optimizers.param_groups]
         return {
             HookEffect.STATE: trace([tensor for one in trainee.content.objects for tensor in one.originals]),
-            HookEffect.MODEL: (trace([*trainee.params, *gradients]), settings),
+            HookEffect.MODEL: (trace([*params, *gradients]), settings),
         }
 
 
