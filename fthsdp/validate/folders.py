@@ -24,7 +24,7 @@ from ftruntime.rank_memory import GRADIENT_VALUE_BYTES
 
 from .job import GIB, PlannedJob, Seen, Sharding, Source, changed
 from .real_run import UNREADABLE, measure_run
-from .sizes import OPTIMIZER_BYTES, gpu_bytes, usual_host_bytes
+from .sizes import OPTIMIZER_BYTES, gpu_bytes, ranks_on_host, usual_host_bytes
 
 LEAST_FAILURES = 3  # Fewer failures of a real run say too little about their rate.
 LEAST_STEPS = 1000  # A script that ends sooner was shortened for its dry run.
@@ -120,10 +120,11 @@ def with_seen(job: PlannedJob, folders: list[Folder]) -> PlannedJob:
             tried = changed(tried, path, figure.value)
         tried = changed(tried, "runtime.on_gpu_loss", "restart")
         is_predicted = job.source_of("model.step_seconds").kind == "predicted"
+        host_bytes = planning.host_needed_bytes
         seen = msgspec.structs.replace(
             seen,
             gpu_bytes=planning.needed_bytes and planning.needed_bytes - gpu_bytes(tried),
-            host_bytes=planning.host_needed_bytes and planning.host_needed_bytes - usual_host_bytes(tried),
+            host_bytes=host_bytes and (host_bytes - usual_host_bytes(tried)) // ranks_on_host(tried),
             growth_bytes=planning.growth_bytes,
             commit_seconds=planning.commit_seconds,
             step_high_seconds=planning.step_high_seconds if is_predicted else None,

@@ -104,13 +104,18 @@ def host_bytes(job: PlannedJob) -> int:
     donor = most_state_copies(job.layout.replicas) * s.state + retained
     behind = min(held_steps(job), most_held_steps(job) + 1) if job.layout.replicas > 1 else 0
     catcher = s.state + behind * s.gradients
-    return min(job.cluster.gpus_per_host, job.cluster.gpus) * max(donor, catcher) + (job.seen.host_bytes or 0)
+    ranks = min(job.cluster.gpus_per_host, job.cluster.gpus)
+    return ranks * (max(donor, catcher) + (job.seen.host_bytes or 0))
 
 
 def usual_host_bytes(job: PlannedJob) -> int:
     """Return a host's memory as a dry run counts it, with one save and one recovery at a time."""
     copies_bytes = min(job.layout.replicas, 2) * sizes(job).state
-    return min(job.cluster.gpus_per_host, job.ranks_per_replica) * copies_bytes + (job.seen.host_bytes or 0)
+    return ranks_on_host(job) * (copies_bytes + (job.seen.host_bytes or 0))
+
+
+def ranks_on_host(job: PlannedJob) -> int:
+    return min(job.cluster.gpus_per_host, job.ranks_per_replica)
 
 
 def checkpoint_bytes(job: PlannedJob) -> int:
@@ -154,7 +159,7 @@ def fetch_seconds(job: PlannedJob) -> float:
     """Return how long the GPUs of one host need to fetch their states. The time has three parts: the copy to
     the donor's host memory, the transfer over the link that these GPUs share, and the copy to the device."""
     state = sizes(job).state
-    shared = min(job.cluster.gpus_per_host, job.ranks_per_replica)
+    shared = ranks_on_host(job)
     return 2 * state / ComputeConfig().copy_bps + shared * state / (job.cluster.host_gbps * 1e9 / 8)
 
 
@@ -162,7 +167,7 @@ def tap_seconds(job: PlannedJob) -> float:
     """Return how long one step's gradient sums take to reach a returning replica's host; 0 without a tap."""
     if job.runtime.catch_up != "tap":
         return 0.0
-    shared = min(job.cluster.gpus_per_host, job.ranks_per_replica)
+    shared = ranks_on_host(job)
     return shared * sizes(job).gradients / (job.cluster.host_gbps * 1e9 / 8)
 
 
@@ -176,7 +181,7 @@ def most_held_steps(job: PlannedJob) -> int:
     if job.layout.replicas == 1:  # it holds no other replica's gradients
         return job.runtime.window
     s = sizes(job)
-    share = int(job.cluster.host_memory_gib * GIB) // min(job.cluster.gpus_per_host, job.ranks_per_replica)
+    share = int(job.cluster.host_memory_gib * GIB) // ranks_on_host(job)
     given = math.ceil((job.runtime.held_gib or 0) * GIB)
     held_bytes = given or default_held_bytes(share, s.state, s.gradients)
     return max(0, CatchUp(window=job.runtime.window, held_bytes=held_bytes).held_steps(s.gradients))

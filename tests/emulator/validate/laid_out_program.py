@@ -12,7 +12,7 @@ from fthsdp import Trainer, local_device, replica_mesh
 width, frozen = map(int, sys.argv[1:3])
 dims = {name: int(size) for name, size in (word.split("=") for word in sys.argv[3:])}
 torch.manual_seed(0)
-with local_device():
+with torch.device("meta"):  # or the whole model would set the peak at any size
     model = torch.nn.Sequential(*(torch.nn.Linear(width, width, bias=False) for _ in range(4)))
 model[:frozen].requires_grad_(False)
 if dims["tp"] > 1 or dims["dp_shard"] > 1:
@@ -24,6 +24,8 @@ if dims["dp_shard"] > 1:
         fully_shard(
             module, mesh=mesh["dp_replicate", "dp_shard"] if dims["dp_replicate"] > 1 else mesh["dp_shard"]
         )
+for layer in model.to_empty(device=local_device()):
+    layer.reset_parameters()
 optimizer = torch.optim.AdamW(each for each in model.parameters() if each.requires_grad)
 job = Trainer(model, optimizer, DataLoader(torch.randn(2048, 1), batch_size=2), save_every=2)
 for step in job.steps(until=4):
