@@ -19,7 +19,7 @@ from .emulated import mtbf_seconds
 from .job import PlannedJob
 from .labels import label
 from .plan import Plan
-from .record import duration_text
+from .record import days_text, duration_text
 from .spread import Spread
 
 LONGEST_DAYS: Final = 36_500  # A job that takes longer never finishes.
@@ -44,7 +44,7 @@ def sooner(job: PlannedJob, goodput: Spread, lost: Mapping[str, float], plan: Pl
         ends = f"ends after {theirs:,.1f} days, and fthsdp would never finish"
     else:
         gain = duration_text(86_400 * (ours - theirs))
-        ends = f"ends {gain} sooner, after {theirs:,.1f} days in place of {ours:,.1f}"
+        ends = f"ends {gain} sooner, after {days_text(theirs)} in place of {days_text(ours)}"
     if computing_days(job) < theirs * goodput.high:
         ends += " (within the 95% CI, so more --seeds may reverse it)"
     minutes = job.checkpoints.minutes_between

@@ -445,7 +445,11 @@ def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_K
     longest = max((run.longest_stall_seconds for run in runs), default=0.0)
     if job.layout.replicas == 1:  # also if a failure is unlikely
         longest = max(longest, away_seconds(job))
-    why = f"training paused for at most {longest:,.0f} s"
+    why = (
+        f"training paused for at most {longest:,.0f} s"
+        if longest
+        else "no failure that pauses training is likely"
+    )
     limit, days = job.accept.longest_stall_seconds, f"{job.plan.days:g} days"
     warning = ""
     if away_seconds(job) > limit:

@@ -13,7 +13,7 @@ from .job import PlannedJob
 from .labels import label
 from .outlook import LATE_DAY, LateFailure, Mover, Outlook
 from .plan import Plan
-from .record import duration_text
+from .record import days_text, duration_text
 from .spread import percent_format
 
 DOES_NOT_PAY: Final = "Does not pay"
@@ -48,7 +48,7 @@ def decision(found: Answer, today: date) -> list[tuple[str, str]]:
     if plan and outlook and found.effective:
         late = outlook.late_failure
         rows += [
-            ("Days", _days_text(job, plan, found.effective.low)),
+            ("Days", _length_text(job, plan, found.effective.low)),
             ("Cost", _cost_text(job, plan)),
             ("Chance of losing steps", _chance_text(job, outlook)),
             (f"A failure {'on day 20' if late.day == LATE_DAY else 'at the end'}", _late_text(job, late)),
@@ -90,21 +90,18 @@ def _threshold_text(job: PlannedJob) -> str:
     return ", ".join(limits)
 
 
-def _days(days: float) -> str:
-    return f"{days:,.1f} days" if days >= 3 else f"{days:.3g} days"
-
-
-def _days_text(job: PlannedJob, plan: Plan, least_goodput: float) -> str:
+def _length_text(job: PlannedJob, plan: Plan, least_goodput: float) -> str:
     days = plan.bills[-1].days
     if days > LONGEST_DAYS:
         return "the job would never finish"
     start = job.plan.start
     dates = f", from {start} to {start + timedelta(days=days)}" if start and start.year < 9000 else ""
     most = computing_days(job) / max(least_goodput, 1e-6)
-    bound = f" (95% CI: at most {_days(most)})" if most <= LONGEST_DAYS else ""
+    bound = f" (95% CI: at most {days_text(most)})" if most <= LONGEST_DAYS else ""
     source = job.source_of("plan.days")
     origin = {"default": " (a default; set plan.days)", "predicted": f" ({source.note})"}.get(source.kind, "")
-    return f"{_days(days)}{bound} for what takes {plan.days:g} days without failures or pauses{origin}{dates}"
+    planned = f"{plan.days:g} days without failures or pauses"
+    return f"{days_text(days)}{bound} for what takes {planned}{origin}{dates}"
 
 
 def _cost_text(job: PlannedJob, plan: Plan) -> str:

@@ -137,7 +137,7 @@ def _warnings(folder: Folder, job: PlannedJob) -> Iterator[str]:
     if planning is not None:
         is_predicted = job.source_of("model.step_seconds").kind == "predicted"
         outdated = {"no_step_time", *([] if is_predicted else ["guessed_step"])}
-        yield from (each.text for each in planning.warnings if each.code not in outdated)
+        yield from (f"the dry run: {each.text}" for each in planning.warnings if each.code not in outdated)
         if any(pause.every_steps is None for pause in planning.pauses):
             yield "a pause of unknown period is not counted; set evaluation.every_steps"
     is_known = folder.checkpoint_bytes or (planning and planning.model)

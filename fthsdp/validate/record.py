@@ -126,6 +126,11 @@ def rate_text(failures: float) -> str:
     return f"{failures:,.0f}" if failures >= 100 else f"{failures:#.3g}"
 
 
+def days_text(days: float) -> str:
+    """Format a job's length, with enough digits to compare short jobs."""
+    return f"{days:,.1f} days" if days >= 3 else f"{days:.3g} days"
+
+
 def duration_text(seconds: float) -> str:
     """Format a duration in the unit that suits it."""
     for unit, size, least in (("days", 86_400, 3), ("h", 3600, 3), ("min", 60, 3)):

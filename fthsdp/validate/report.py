@@ -174,7 +174,7 @@ def _tiles(found: Answer) -> list[Tile]:
     returns = Tile(f"{median_of(found.catch_ups) / 60:,.1f} min", "until a restarted replica trains")
     return [
         Tile(f"{mean:{form}}", f"goodput; 95% CI {low:{form}} to {high:{form}}", "effective.mean"),
-        Tile(f"{longest:,.0f} s", "longest stall"),
+        Tile(f"{longest:,.0f} s", "longest likely stall"),
         Tile(duration_text(found.gap_seconds), "between failures"),
         *([returns] if found.catch_ups else []),
         gib,

@@ -139,8 +139,8 @@ def test_a_dry_run_gives_its_seek_its_pauses_and_its_warnings(tmp_path):
         Data(seek_seconds=0.5, epoch_steps=900), Evaluation(duration_seconds=75, every_steps=500)
     )  # fmt: skip
     shown = [text for name, text in decision(refused(job, []), date.today()) if name == "Warning"]
-    assert shown == ["shapes vary", "mostly a guess"]
-    assert read_job(tmp_path, settings=[STEP]).seen.warnings == ("shapes vary",)
+    assert shown == ["the dry run: shapes vary", "the dry run: mostly a guess"]
+    assert read_job(tmp_path, settings=[STEP]).seen.warnings == ("the dry run: shapes vary",)
 
 
 @pytest.mark.parametrize(
