@@ -7,6 +7,7 @@ A job that has got SIGTERM says so there, since its successor may start while it
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import threading
@@ -16,7 +17,6 @@ from typing import Final
 
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.limits import hang_seconds
-from ftruntime.stores.claim import NONE
 
 BEAT_S: Final = 5.0
 SILENT_S: Final = 30.0  # without a beat, after which a job is dead
@@ -96,7 +96,7 @@ class Sign:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
             os.close(file)
-            return None if error.errno in NONE else False
+            return False if error.errno in (errno.EAGAIN, errno.EACCES) else None
         self._lock = file
         return True
 

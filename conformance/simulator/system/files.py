@@ -100,6 +100,8 @@ class OpenFile(Descriptor):
             raise failure(errno.EAGAIN)
         self.file.locked_by = self if how & fcntl.LOCK_EX else None
 
+    lockf = flock
+
 
 class _RawFile(io.RawIOBase):
     def __init__(self, opened: OpenFile, name: object) -> None:
@@ -354,7 +356,7 @@ CALLS: Final[dict[Any, dict[str, Any]]] = {
         "getcwd": lambda: ROOT if kernel.is_inside else _real_getcwd(),
     },
     shutil: {"rmtree": _by_path(shutil.rmtree, _rmtree, changes=True)},
-    fcntl: {"flock": _by_descriptor(fcntl.flock)},
+    fcntl: {"flock": _by_descriptor(fcntl.flock), "lockf": _by_descriptor(fcntl.lockf)},
     io: {"open": _open, "FileIO": lambda path, mode: _open(path, mode[0] + "b", 0)},
     builtins: {"open": _open},
 }
