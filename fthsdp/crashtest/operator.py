@@ -283,11 +283,14 @@ class Operator:
         began_s = time.time()
         failure_times: set[float] = set()
         end = time.monotonic() + PATIENCE_S
-        while (
-            not (self._is_seen_again(replica, Configured) or self._ended.wait(LOOK_S))
-            and time.monotonic() < end
-        ):
+        look_at = time.monotonic() + LOOK_S
+        while not (self._is_seen_again(replica, Configured) or self._ended.wait(2 * POLL_S)):
+            if time.monotonic() >= end:
+                return
+            if time.monotonic() < look_at:  # the job's steps wait, so a return must be noticed at once
+                continue
             status = self._status()
+            look_at = time.monotonic() + LOOK_S
             given_up = _is_given_up(status, replica)
             failures = status.get("failures", ())
             failure_times |= {f["time"] for f in failures if f["culprit"] == replica and f["time"] > began_s}

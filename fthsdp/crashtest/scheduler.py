@@ -260,10 +260,14 @@ class Scheduler:
             folder=str(self._work),
             path=self._servers.path,
             preload=submission.PRELOADED if program else (),
-            prepare=partial(submission.import_libraries, str(self._job.folder), program[:2])
+            prepare=partial(
+                submission.import_libraries, str(self._job.folder), program[:2], bool(self._job.mock_gpu)
+            )
             if program
             else None,
         )
+        if variables and self._is_first_baseline:
+            self._servers.warm_up(1, request)  # for the second baseline run
         with output.open("ab") as file:
             return Started(server, request, file.fileno())
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import threading
 from importlib.machinery import PathFinder
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -28,6 +29,17 @@ class Servers(ForkServers):
         """Return a server and its hash seed. Consecutive numbers give different seeds."""
         seed = os.environ.get("PYTHONHASHSEED") or str(1 + number % 2)
         return self.with_seed(seed, [entry for entry in self.path if not _hides_ours(entry)]), seed
+
+    def warm_up(self, number: int, request: Fork) -> None:
+        """Let a server make the imports of ``request`` in the background."""
+        server, _ = self.get(number)
+
+        def import_all() -> None:
+            # The test may end first, and a later request meets any other error again.
+            with contextlib.suppress(OSError, EOFError):
+                server.prepare(request)
+
+        threading.Thread(target=import_all, daemon=True).start()
 
 
 def _hides_ours(folder: str) -> bool:

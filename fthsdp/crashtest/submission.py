@@ -74,12 +74,14 @@ def program_under_torchrun(command: Sequence[str]) -> tuple[str, ...]:
 
 
 @functools.cache
-def import_libraries(folder: str, program: tuple[str, ...]) -> None:
+def import_libraries(folder: str, program: tuple[str, ...], has_mock_gpus: bool) -> None:
     """Preload in the fork server the probe, and the large libraries that ``program`` imports at its top."""
     private_names().load(HOOKS).adapt_libraries()
     private_names().load(PROBE)
     if not is_torch_old():
         private_names().load("fthsdp.crashtest.probe.trainer")
+    if has_mock_gpus:
+        private_names().load(PROBE).import_for_mock_gpus()
     with contextlib.chdir(folder), noting_generators(), variables_read() as read:
         for statement in LibraryImports(program).statements:
             if library_of(statement) == "wandb":  # it makes a temporary folder, which must be the job's own

@@ -52,5 +52,5 @@ def test_link_to_a_file_of_the_users_is_no_checkpoint_to_damage(tmp_path):
 def test_package_of_a_tested_module_is_not_run_outside_the_sandbox(tmp_path):
     (tmp_path / "theirs").mkdir()
     (tmp_path / "theirs" / "__init__.py").write_text("open('log', 'w').close()")
-    import_libraries(str(tmp_path), ("-m", "theirs.train"))
+    import_libraries(str(tmp_path), ("-m", "theirs.train"), False)
     assert not (tmp_path / "log").exists()

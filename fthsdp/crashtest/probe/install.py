@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import functools
 import os
 import sys
@@ -29,6 +30,25 @@ def prepare() -> None:
     has_libraries = "ftruntime.train.trainer" in sys.modules
     if has_libraries and (settings := probe_settings()) is not None and settings.mock_gpu:
         guarded(_mock_gpus)(settings.mock_gpu)
+
+
+def import_for_mock_gpus() -> None:
+    """Import in a fork server what each rank would otherwise import: the mock, and FTAR with nixl."""
+    from emulator import gpu  # noqa: F401
+
+    if _has_ftar():
+        from emulator.rehearsal import mock_ftar  # noqa: F401
+        from ftruntime.ftar import communicator  # noqa: F401
+        from ftruntime.ftar.transport import nixl_wire
+
+        with contextlib.suppress(Exception):  # a rank will meet the same error, and report it
+            nixl_wire.c_library()
+
+
+def _has_ftar() -> bool:
+    from ftruntime.ftar import backends
+
+    return not (backends.missing_modules("ftar") or backends.ucx_conflict())
 
 
 def _mock_gpus(gpus: str) -> Any:
@@ -108,7 +128,7 @@ def _sum_on_mock_gpus() -> None:
     from ftruntime.ftar import backends
 
     machine = gpu.installed()
-    if machine is None or backends.missing_modules("ftar") or backends.ucx_conflict():
+    if machine is None or not _has_ftar():
         os.environ.setdefault("FTHSDP_SUMS", "nccl")
         return
     from emulator.rehearsal.mock_ftar import MockPlatform

@@ -6,6 +6,7 @@ client. A fork cannot change the hash seed, so there is one server per seed.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import os
 import signal
@@ -13,7 +14,7 @@ import subprocess
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, Pipe
 from typing import Final, NamedTuple
 
@@ -43,7 +44,7 @@ class ForkServer:
 
     def __init__(self, hash_seed: str, path: list[str]) -> None:
         self._connection, far = Pipe()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         with far:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-c", START, str(far.fileno())], pass_fds=[far.fileno()],
@@ -61,13 +62,23 @@ class ForkServer:
         self._process.kill()
         self._process.wait()
 
+    def prepare(self, fork: Fork) -> None:
+        """Make the imports of ``fork``, which may take minutes."""
+        with self._asking():
+            self._connection.send(fork)
+            self._connection.recv()
+
     def fork(self, fork: Fork, output: int, *descriptors: int) -> Forked:
         """Start a process that prints to ``output``, and passes its copies of ``descriptors`` to ``main``."""
+        with self._asking():
+            self.prepare(fork)
+            return request_fork(self._connection, Request(None, {}, descriptors), output)
+
+    @contextlib.contextmanager
+    def _asking(self) -> Iterator[None]:
         with self._lock:
             try:
-                self._connection.send(fork)  # a step of its own, since imports may take minutes
-                self._connection.recv()
-                return request_fork(self._connection, Request(None, {}, descriptors), output)
+                yield
             except BaseException:  # also a test's timeout: the late answer would go to the next request
                 self._connection.close()
                 raise
