@@ -149,6 +149,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_EARLY_HOOK": ("", "The module that adapts each interpreter to its scratch folder."),
         "FTHSDP_SCRATCH": ("", "Where the script of a dry run or a crash test may write."),
         "FTHSDP_REHEARSAL": ("", "The file with the settings of a dry run."),
+        "FTHSDP_TEST": ("", "The test that runs, if a dry run runs tests."),
         "FTHSDP_ROOM": (
             "",
             "Padding in a warm process, which its forks overwrite to show their variables in /proc.",

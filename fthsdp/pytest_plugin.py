@@ -13,6 +13,7 @@ The plugin of the conformance suites, ``conformance.plugin``, is loaded only whe
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Generator, Iterator
@@ -33,6 +34,7 @@ _LOADING: Final = threading.RLock()  # pytest-xdist reads each worker's reports 
 _SHOWING: Final = threading.Lock()  # a crash test runs its jobs on threads
 _SUMMARY: Final = pytest.StashKey[dict[str, list[str]]]()  # lines by the name of their fixture
 _WORKER_SUMMARY: Final = "fthsdp_summary"
+DRY_RUN_HOOK: Final = "emulator.rehearsal.rank"  # of the processes below ``fthsdp run``
 SUITES_PLUGIN: Final = "conformance.plugin"
 OPTIONS_WITH_VALUE: Final = ("--backend", "--conformance-xfails", "--conformance-report")
 OPTIONS: Final = ("--certified", *OPTIONS_WITH_VALUE)
@@ -43,9 +45,15 @@ MARKERS: Final = ("needs", "quick", "randomised")
 def pytest_load_initial_conftests(
     early_config: pytest.Config, parser: pytest.Parser, args: list[str]
 ) -> Generator[None, None, None]:
-    """Load the suites' plugin if one of its options is given, after the project has declared its own."""
+    """Load the suites' plugin if one of its options is given, after the project has declared its own. In a
+    dry run, load the plugin that judges its tests, before any ``conftest.py`` makes a tensor."""
     if "conformance" not in sys.modules:
         pytest.register_assert_rewrite("conformance")  # notes the name, and imports nothing
+    if os.environ.get("FTHSDP_HOOK") == DRY_RUN_HOOK:
+        from . import _mock_gpu_verdicts
+
+        early_config.pluginmanager.register(_mock_gpu_verdicts)
+        _mock_gpu_verdicts.begin()
     # pytest takes the value of an unknown option for a test path, and would look for conftest.py only there.
     values = {value for option, value in pairwise(args) if option in OPTIONS_WITH_VALUE}
     known = early_config.known_args_namespace

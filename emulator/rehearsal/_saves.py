@@ -23,6 +23,7 @@ from ftruntime.after_import import when_imported
 
 from ..gpu.cuda_module import replace
 from ..gpu.machine import Machine
+from .user_tests import is_testing, note_placeholders
 
 DCP: Final = "torch.distributed.checkpoint"
 _NVRX_SAVES: Final = "nvidia_resiliency_ext.checkpointing.async_ckpt.core"
@@ -75,6 +76,7 @@ class SkippedSaves:
         def skip_load(sharded_state_dict: Any, checkpoint_dir: Any, *args: Any, **options: Any) -> Any:
             if _absolute(checkpoint_dir) not in self._skipped:
                 return load(sharded_state_dict, checkpoint_dir, *args, **options)
+            note_placeholders()
             self._machine.substitute("Megatron's load of a skipped save", "the state stayed as it was")
             return sys.modules[f"{MEGATRON}.dict_utils"].dict_list_map_outplace(unwrapped, sharded_state_dict)
 
@@ -89,7 +91,7 @@ class SkippedSaves:
     def _save(
         self, save: Callable[..., Any], state_dict: Any, storage_writer: Any, *args: Any, **options: Any
     ) -> Any:
-        if type(storage_writer).__module__.startswith("ftruntime."):
+        if type(storage_writer).__module__.startswith("ftruntime.") or is_testing():  # a test may load it
             return save(state_dict, storage_writer, *args, **options)
         self._skip("dcp.save", _path_of(storage_writer))
         options.update(zip(("process_group", "coordinator_rank", "no_dist"), args, strict=False))

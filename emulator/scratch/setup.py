@@ -26,6 +26,7 @@ from . import copy_commands, kernel, mirror
 from .folder import GAP, KINDS, LOCK, MIRROR, NOTES, VARIABLE, Scratch
 
 HOOKS: Final = "emulator.scratch.hooks"
+UNTESTED: Final = "untested"  # a further kind of note
 PACKAGES: Final = ("ftruntime", "emulator", "faultinject", "conformance", "fthsdp")
 # For each library: the variable and the default name of its folder, and the caches in that. Trainers save
 # their checkpoints beside those.
@@ -147,17 +148,24 @@ class Notes(NamedTuple):
     tried:    those that it would have opened for reading and writing
     dropped:  its uploads
     gaps:     a line for each thing that the kernel or the mirror could not do
+    untested: its own tests that have read placeholders (``rehearsal/user_tests.py``)
     """
 
     refused: Sequence[str] = ()
     tried: Sequence[str] = ()
     dropped: Sequence[str] = ()
     gaps: Sequence[str] = ()
+    untested: Sequence[str] = ()
 
     def refusal(self, has_failed: bool) -> str:
         """Return the reason why the script was not tested, or ""."""
         if not (paths := [*self.refused, *(self.tried if has_failed else ())]):
-            return ""
+            if has_failed or not self.untested:  # only a test with a real verdict fails
+                return ""
+            return (
+                f"placeholders were read by {some([*self.untested])}, so no test that rests on that has a "
+                "verdict; use smaller tensors, raise --compute-mib, or run it on a GPU"
+            )
         return (
             f"it writes to {some(paths)}, outside the scratch folder, and that was refused; "
             "give it a relative path"
@@ -174,7 +182,7 @@ class Notes(NamedTuple):
 def read_notes(run: Path) -> Notes:
     file = run / MIRROR / NOTES
     noted = [json.loads(line) for line in file.read_bytes().splitlines()] if file.exists() else []
-    texts = ({masked(text) for of, text in noted if of == kind} for kind in KINDS)
+    texts = ({masked(text) for of, text in noted if of == kind} for kind in (*KINDS, UNTESTED))
     return Notes(*map(sorted, texts))
 
 
