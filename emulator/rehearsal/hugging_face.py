@@ -26,6 +26,7 @@ from ftruntime.after_import import when_imported
 from ..gpu.cuda_module import replace
 from ..gpu.machine import Machine
 from ._sparse_saves import LARGE_BYTES
+from .user_tests import note_placeholders
 
 MODELING = "transformers.modeling_utils"
 ABSENT = "fthsdp-absent-weights-"  # begins the name of the file that stands for a checkpoint
@@ -70,6 +71,7 @@ def _adapt_transformers(machine: Machine) -> None:
             os.unlink(files[0])
             name = load_config.pretrained_model_name_or_path
             machine.substitute(f"the weights of {name}", "not downloaded; placeholders stood for them")
+            note_placeholders()
             given = _placeholders(machine, model, load_config.hf_quantizer)
         elif given is None and files and all(file.endswith(".safetensors") for file in files):
             given = dict(_small_weights(machine, files))
@@ -142,6 +144,7 @@ def _small_weights(machine: Machine, files: Sequence[str]) -> Iterator[tuple[str
                 dtype = sys.modules[MODELING].str_to_torch_dtype[header.get_dtype()]
                 if dtype.is_floating_point and _is_large(machine, header.get_shape()):
                     machine.substitute("large weights of from_pretrained", "not read; zeros stood for them")
+                    note_placeholders()
                     yield name, _unread(header.get_shape(), dtype)
                 else:
                     yield name, opened.get_tensor(name)

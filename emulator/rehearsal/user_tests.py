@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final
 from ftruntime.after_import import when_imported
 from ftruntime.protocol.redaction import masked
 
-from ..scratch.folder import current
-from ..scratch.setup import UNTESTED, read_notes
+from ..scratch.folder import UNTESTED, current
+from ..scratch.setup import read_notes
 
 if TYPE_CHECKING:
     from ..gpu.machine import Access, Machine
@@ -77,11 +77,8 @@ def _note(name: str) -> None:
 
 
 def _adapt(machine: Machine) -> None:
-    usual_bytes, before_allocation, enqueue = (
-        machine.compute_bytes,
-        machine.before_allocation,
-        machine.enqueue,
-    )
+    usual_bytes = machine.compute_bytes
+    before_allocation, enqueue = machine.before_allocation, machine.enqueue
 
     def choose_limit() -> None:
         has_room = sum(each.requested.current for each in machine.allocators) < ALLOCATED_BYTES

@@ -27,7 +27,8 @@ VARIABLE: Final = "FTHSDP_SCRATCH"  # holds the ``Scratch`` of a script's proces
 MIRROR: Final = ".scratch"  # in the run's folder. It is hidden from a real job's glob("runs/**/last.pt")
 LOCK: Final = ".lock"  # in the mirror, and as old as that
 NOTES: Final = ".notes"  # in the mirror: a line of JSON for each refused or dropped write
-REFUSED, TRIED, DROPPED, GAP = KINDS = "refused", "tried", "dropped", "gap"  # of notes (``setup.Notes``)
+# The kinds of notes (``setup.Notes``).
+REFUSED, TRIED, DROPPED, GAP, UNTESTED = KINDS = "refused", "tried", "dropped", "gap", "untested"
 # Their writers do without: git refreshes its index, fontconfig its cache, and the Hub's client its notes.
 DISPENSABLE: Final = re.compile(r"/\.git/.*\.lock$|^/var/cache/|/huggingface/\.[^/]*$")
 SHARED_MEMORY: Final = "/dev/shm"

@@ -26,7 +26,6 @@ from . import copy_commands, kernel, mirror
 from .folder import GAP, KINDS, LOCK, MIRROR, NOTES, VARIABLE, Scratch
 
 HOOKS: Final = "emulator.scratch.hooks"
-UNTESTED: Final = "untested"  # a further kind of note
 PACKAGES: Final = ("ftruntime", "emulator", "faultinject", "conformance", "fthsdp")
 # For each library: the variable and the default name of its folder, and the caches in that. Trainers save
 # their checkpoints beside those.
@@ -182,7 +181,7 @@ class Notes(NamedTuple):
 def read_notes(run: Path) -> Notes:
     file = run / MIRROR / NOTES
     noted = [json.loads(line) for line in file.read_bytes().splitlines()] if file.exists() else []
-    texts = ({masked(text) for of, text in noted if of == kind} for kind in (*KINDS, UNTESTED))
+    texts = ({masked(text) for of, text in noted if of == kind} for kind in KINDS)
     return Notes(*map(sorted, texts))
 
 

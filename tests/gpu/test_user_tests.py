@@ -71,6 +71,7 @@ def test_passed_afterwards():
 UNITTEST = """
 class Test(unittest.TestCase):
     def test_large(self):
+        torch.optim.SGD(torch.nn.Linear(1, 1).parameters())  # which never steps
         self.assertEqual(torch.ones(1 << 20, device="cuda").sum(), 1 << 20)
 
     def test_huge(self):
@@ -103,3 +104,7 @@ def test_unittest_skips_a_test_that_reads_placeholders(tmp_path):
     done = run(tmp_path, UNITTEST, "-m", "unittest")
     assert done.returncode == 3 and "OK (skipped=1)" in done.stdout + done.stderr
     assert "read by test_own.Test.test_huge," in done.stderr
+
+
+def test_a_suite_that_reads_no_placeholder_passes_without_training(tmp_path):
+    assert run(tmp_path, UNITTEST, "-m", "unittest", "-k", "large").returncode == 0
