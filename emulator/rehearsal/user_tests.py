@@ -11,16 +11,18 @@ test starts count too. A test runner imports this module before torch.
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partialmethod
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ftruntime.after_import import when_imported
 from ftruntime.protocol.redaction import masked
 
-from ..scratch.folder import UNTESTED, current
+from ..scratch.folder import MIRROR, UNTESTED, current
 from ..scratch.setup import read_notes
 
 if TYPE_CHECKING:
@@ -32,6 +34,7 @@ COMPUTE_BYTES: Final = 128 << 20  # a product of two such matrices takes some se
 # Once the GPUs hold more, the usual limit applies again, so that a test of a large model fits into the host.
 ALLOCATED_BYTES: Final = 2 << 30
 SKIPPED: Final = "not tested: it reads placeholders, since mock GPUs have skipped the computation"
+REPORT_OPTIONS: Final = ("--junitxml", "--junit-xml")
 UNITTEST_VERDICTS: Final = "addSuccess addFailure addError addExpectedFailure addUnexpectedSuccess".split()
 
 _waiting: list[Machine] = []  # for the first test
@@ -68,6 +71,17 @@ def has_read_placeholders(names: Iterable[str]) -> bool:
     scratch = current()
     noted = read_notes(Path(scratch.run)).untested if scratch else ()
     return bool(noted) and not {*noted}.isdisjoint(map(masked, (SETUP, *names)))
+
+
+def deliver_reports(command: Sequence[str], run: Path) -> None:
+    """Copy the report that ``command`` asks pytest for out of the scratch folder in ``run``, since a CI
+    system reads it. The user has named that file, so it is the only one that a dry run changes."""
+    words = [part for word in command for part in word.split("=", 1)]
+    for target in (Path(name).resolve() for option, name in pairwise(words) if option in REPORT_OPTIONS):
+        written = (run / MIRROR / target.relative_to("/")).resolve()
+        if written.is_file() and written.is_relative_to(run.resolve()):  # else a link to the user's file
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(written, target)
 
 
 @cache

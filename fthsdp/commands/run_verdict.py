@@ -40,6 +40,7 @@ from emulator.rehearsal.report import (
     take_reports,
 )
 from emulator.rehearsal.settings import Rehearsal
+from emulator.rehearsal.user_tests import deliver_reports
 from emulator.scratch.setup import keep_written, read_notes
 from faultinject import kind_of
 from faultinject._situations import Recogniser, unmet_line
@@ -118,6 +119,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
     finally:  # after Ctrl-C too
         rehearsal = launch.rehearsal
         notes = read_notes(rehearsal.folder)
+        deliver_reports(rehearsal.command, rehearsal.folder)
         written = keep_written(rehearsal.folder) if keep else None
         reports = take_reports(rehearsal.folder)
         reports += list(shared_usages(rehearsal, reports))

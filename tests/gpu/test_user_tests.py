@@ -93,7 +93,8 @@ def run(folder, source, *command):
     ids=["judged", "untested"],
 )
 def test_each_test_of_pytest_has_the_verdict_in_its_name(tmp_path, source, command, status, count):
-    done = run(tmp_path, source, *command, "-v", "--tb=line")
+    done = run(tmp_path, source, *command, "-v", "--tb=line", "--junitxml=out/results.xml")
+    assert f'tests="{count}"' in (tmp_path / "out/results.xml").read_text()
     lines = [line.split() for line in done.stdout.splitlines() if line.endswith("%]")]
     verdicts = {name.partition("::")[2]: verdict.lower() for name, verdict, *_ in lines}
     assert len(verdicts) == count and all(name.split("_")[1] == each for name, each in verdicts.items())
