@@ -35,6 +35,7 @@ from ftruntime.driver.checksums import range_check
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint, Written
+from ftruntime.resume.alive import Sign
 from ftruntime.train.checkpoints import dcp_storage, linking, tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.checkpoints.restore import Loaded
@@ -469,3 +470,15 @@ def test_a_repeated_copy_that_fails_leaves_the_published_initial_state_whole(pla
     monkeypatch.setattr(object_path.ObjectPath, "copy_to", throttle)
     linking.link_unchanged(trainee, me, loaded, final)
     assert not damage(final)
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+def test_a_job_in_a_bucket_is_alive_while_it_writes_its_sign(place, monkeypatch):
+    for name, seconds in {"BEAT_S": 0.1, "SILENT_S": 2.0}.items():
+        monkeypatch.setattr(f"ftruntime.resume.alive.{name}", seconds)
+    sign = Sign(place, "a")
+    sign.hold()
+    assert not Sign(place, "a").is_free()
+    sign.close(is_held=False)  # as after a kill
+    assert (place / "alive-a").exists() and Sign(place, "a").is_free()
