@@ -141,7 +141,7 @@ class Cluster:
         words: list[object] = ["launch", "--replicas", replicas, "--ranks", launch.ranks, "--history"]
         words += ["--checkpoints", CHECKPOINTS] if self._names_checkpoints else []
         words += ["--checkpoints", SCHEME + CHECKPOINTS] if self._has_bucket else []
-        words += ["--folder", self.folder] if launch.experiment else []
+        words += ["--folder", self.folder]
         if launch.way == "nodes":
             return [*words, "--ranks-per-node", launch.ranks // launch.hosts, "--interface", INTERFACE]
         return [*words, "--", SCRIPT, launch.experiment]

@@ -44,6 +44,8 @@ class Probe:
         self.samples = judge.history.samples
         self.until = judge.cluster.launch.until
         self.experiment = judge.cluster.launch.experiment
+        # Without a name, a requeue trains a finished job again if it cannot repeat a step of it.
+        self.job = f"trial-{self.experiment}" if judge.cluster.launch.way == "alone" else "job"
         self.reached("launcher.start")
         if self.history.start_s:
             self._work(self.history.start_s * kernel.random.uniform(0.8, 1.0))

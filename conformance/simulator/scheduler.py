@@ -26,8 +26,7 @@ EPILOG_S: Final = 1.0  # between the end of a submission and the kill of what is
 MOST_SUBMISSIONS: Final = 12
 PROGRAM: Final = """\
 from conformance.simulator.scripts.{script} import main
-for trial in [{trial}]:  # the sweep passes over its other trials
-    main(probe())
+main(probe())
 """
 EDITS: Final = {"comment": '# It does not read os.environ["SEED"].\n', "typo": "import tocrh\n"}
 
@@ -83,7 +82,7 @@ class Scheduler:
         for change in launch.changes:
             Operator(judge).prepare(change)
         edits = "".join(EDITS.get(change, "") for change in launch.changes)
-        program = PROGRAM.format(script=self._history.script, trial=launch.experiment)
+        program = PROGRAM.format(script=self._history.script)
         disk.put(f"{ROOT}/{SCRIPT}", File((edits + program).encode()))
         self._injector = Injector(judge, launch.faults, self.injected)
         is_trained = False

@@ -1,5 +1,6 @@
 """Each file of ``histories/`` once broke the runtime or misled the judge. Its name says what must hold."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -75,3 +76,11 @@ def test_an_error_in_a_hook_of_each_replica_loses_no_step(simulator, shape):
     errors = [fault("out_of_memory", rank=rank, wait=["hook"]) for rank in ranks]
     outcome = check(simulator, job(*errors, script="trainer", until=6, **shape))
     assert times_of(outcome, "before_update has failed") and not times_of(outcome, "the job rolls back")
+
+
+@pytest.mark.slow
+def test_the_trials_of_a_sweep_are_extended_by_a_requeue_and_by_the_launcher(simulator):
+    trials = [{"until": 2 + at, "way": "alone", "experiment": at % 2, "is_trial": True} for at in range(3)]
+    for launches in (trials, [{"until": 2, "way": "alone"}, {"until": 4}]):
+        history = {"script": "trainer", "habits": ["stream"], "launches": launches}
+        assert "continues at step 2" in story(check(simulator, loads(json.dumps(history).encode())))

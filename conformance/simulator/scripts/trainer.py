@@ -230,6 +230,7 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
         save_last=settings.pop("save_last", None),
         before_update=model.before_update,
         after_update=model.after_update,
+        job=probe.job,
         config=settings,
         audit=probe.samples <= AUDITED_SAMPLES,
     )
