@@ -146,6 +146,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_STDOUT": ("", "The file for a rank's standard output, with torchrun's log options."),
         "FTHSDP_FAILED_AT": ("", "The Unix time at which the replica last failed."),
         "FTHSDP_HOOK": ("", "The module that a dry run or a crash test runs in each process of its job."),
+        "FTHSDP_LAUNCH": ("", "Names the launch, and says how its folder was chosen."),
         "FTHSDP_EARLY_HOOK": ("", "The module that adapts each interpreter to its scratch folder."),
         "FTHSDP_SCRATCH": ("", "Where the script of a dry run or a crash test may write."),
         "FTHSDP_REHEARSAL": ("", "The file with the settings of a dry run."),

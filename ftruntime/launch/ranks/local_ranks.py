@@ -133,7 +133,7 @@ def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:
         **({"FTHSDP_LOG_MB": "0"} if job.history else {}),
         "FTHSDP_JOB": job.name,
         "FTHSDP_JOB_ID": job.job_id,
-        "_FTHSDP_LAUNCH": job.launch,
+        "FTHSDP_LAUNCH": job.launch,
         "FTHSDP_REPLICAS": str(job.replicas),
         **({"FTHSDP_MIN_REPLICAS": str(job.min_replicas)} if job.min_replicas else {}),
         "FTHSDP_STORE": job.store,

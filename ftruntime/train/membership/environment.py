@@ -67,7 +67,7 @@ def environment(variables: Mapping[str, str] = os.environ) -> Environment:
     replicas = _number(variables, "FTHSDP_REPLICAS")
     if not 0 <= replica < replicas:
         raise ConfigError(f"FTHSDP_REPLICA is {replica}: it must be 0 to FTHSDP_REPLICAS - 1, {replicas - 1}")
-    launch, *folder_facts = variables.get("_FTHSDP_LAUNCH", "").split(",")
+    launch, *folder_facts = variables.get("FTHSDP_LAUNCH", "").split(",")
     position = int(variables.get("RANK", "0"))
     ranks = int(variables.get("WORLD_SIZE", "1"))
     return Environment(
