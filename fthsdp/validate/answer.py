@@ -491,7 +491,7 @@ def _with_seek(job: PlannedJob, stall: Check) -> Check:
         )
         return msgspec.structs.replace(stall, mend=warning) if seek.seconds > stall.limit else stall
     used = stall.used + seconds
-    why = f"{stall.why}, and for up to {duration_text(seconds)} more while the stream is read again"
+    why = f"training pauses for up to {used:,.0f} s, {seconds:,.0f} s of them to read the stream again"
     mend = stall.mend if used <= stall.limit else remedy
     return msgspec.structs.replace(stall, ok=used <= stall.limit, used=used, why=why, mend=mend)
 

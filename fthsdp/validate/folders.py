@@ -136,7 +136,8 @@ def _warnings(folder: Folder, job: PlannedJob) -> Iterator[str]:
     planning = folder.planning
     if planning is not None:
         is_predicted = job.source_of("model.step_seconds").kind == "predicted"
-        outdated = {"no_step_time", *([] if is_predicted else ["guessed_step"])}
+        # The forecast has a step time, and gives the cost of a seek itself.
+        outdated = {"no_step_time", "no_seek", *([] if is_predicted else ["guessed_step"])}
         yield from (f"the dry run: {each.text}" for each in planning.warnings if each.code not in outdated)
         if any(pause.every_steps is None for pause in planning.pauses):
             yield "a pause of unknown period is not counted; set evaluation.every_steps"
