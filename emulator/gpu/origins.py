@@ -28,13 +28,13 @@ _CALL_LINES = {line for *_, line in torch.nn.Module._wrapped_call_impl.__code__.
 def origin(size: int, start: FrameType | None) -> str:
     """Return a label that says what the running code allocates ``size`` bytes for.
 
-    The label comes from the call stack, which is searched from ``start`` or else from the caller. It names
+    The label comes from the call stack, outside the frame ``start`` or else from the caller. It names
     the innermost caller that is either a ``torch.nn.Module`` of the program, or a part of torch that keeps
     buffers. Parameters, gradients and the optimizer's state are labelled later, when an optimizer steps.
     """
     if size < MIB:
         return SMALL
-    frame: FrameType | None = start or sys._getframe(1)
+    frame: FrameType | None = start.f_back if start else sys._getframe(1)
     built_in = ""
     while frame is not None:
         names = frame.f_globals

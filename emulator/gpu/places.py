@@ -19,9 +19,9 @@ _places: dict[tuple[object, int], str] = {}
 def program_place(start: FrameType | None = None) -> str:
     """Return ``file:line`` of the innermost frame outside torch, or else the running node of autograd.
 
-    The search begins at ``start``, or else at the caller.
+    The search begins outside the frame ``start``, or else at the caller.
     """
-    frame: FrameType | None = start or sys._getframe(1)
+    frame: FrameType | None = start.f_back if start else sys._getframe(1)
     while frame is not None:
         file = frame.f_globals.get("__file__")
         if file is None or _program_file(file):
