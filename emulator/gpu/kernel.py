@@ -117,7 +117,7 @@ class Kernel:
         self._keeps_constant = torch.Tag.pointwise in tags or bool(KEEPS_A_CONSTANT.match(self._name))
         self._with_floats = bool(FLOATS_DECIDE_SHAPES.search(self._name))
         self._pointwise = torch.Tag.pointwise in tags
-        self._needs_own_memory = self._name.removesuffix("_") in refusals.NEED_OWN_MEMORY
+        self._needs_own_memory = self._pointwise or self._name.removesuffix("_") in refusals.NEED_OWN_MEMORY
         takes_no_numbers = self._pointwise and not torch._C._should_allow_numbers_as_tensors(self._name)
         self._wrapped = [at for at, a in enumerate(arguments) if takes_no_numbers and str(a.type) == "Tensor"]
         self._checks_numbers = self._name in refusals.CHECK_A_NUMBER
@@ -255,18 +255,12 @@ class Kernel:
         names = [name for name, _ in self._operands(named)]
         read = [at for at, name in enumerate(names) if name not in self._written]
         written = [at for at, name in enumerate(names) if name in self._written]
-        apart = [
-            (
-                target,
-                source,
-                self._pointwise or (names[source] == "self" and self._name in refusals.UPDATE_SELF),
-            )
-            for target, source in itertools.product(
-                written, read if self._pointwise or self._needs_own_memory else ()
-            )
-            # It reads its value as a number, before anything is written.
-            if not (names[source] == "value" and self._name.startswith("index_fill"))
-        ]
+        apart = []
+        for target, source in itertools.product(written, read if self._needs_own_memory else ()):
+            if names[source] == "value" and self._name.startswith("index_fill"):
+                continue  # it is read as a number, before anything is written
+            is_updated = names[source] == "self" and self._name in refusals.UPDATE_SELF
+            apart.append((target, source, self._pointwise or is_updated))
         if len(self._plans) >= MAX_SIGNATURES:
             self._plans.clear()
         plan = self._plans[signature] = Plan(device, read, written, apart, self._reads_values)
