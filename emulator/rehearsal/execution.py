@@ -35,6 +35,7 @@ from ftruntime.train.feeds.iterated import IteratedFeed
 from ftruntime.train.feeds.source import SourceFeed
 from ftruntime.train.loop.body import Body
 from ftruntime.train.membership.environment import Environment
+from ftruntime.train.model import shards
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.model.replica_collectives import gathered
 from ftruntime.train.state.trainee import TorchTrainee
@@ -44,6 +45,7 @@ from ..timing._commit import commit_seconds, commit_work
 from ..timing.recording import LAUNCH, SYNC_STREAM
 from ._extra_loaders import LIMIT_S, ExtraLoaders, batch_hash
 from ._job_facts import StartWarnings, model_size, seeking
+from ._job_shares import job_shares
 from ._shard_survey import common_firsts, survey
 from ._start_phase import Phase, own_phase
 from ._timed_all_reduce import TimedAllReduce
@@ -65,7 +67,7 @@ from .report import (
     report,
 )
 from .script_driver import RehearsedDriver
-from .settings import Rehearsal
+from .settings import MAX_PROCESSES, Rehearsal
 from .striking import injector_of
 from .witnessed_state import WitnessedState
 from .witnessed_trainee import WitnessedGradients, WitnessedTrainee, for_witnesses
@@ -97,7 +99,13 @@ class RehearsedExecution(Execution):
     _state: ClassVar[WitnessedState]
     _full_size: ClassVar[Ftar | None]  # the script's buckets and slots, if witnesses stand for its gradients
     _asked: ClassVar[JobConfig]
+    _shares: ClassVar[list[int]] = []  # of the samples, at each rank of a ``Job``
     has_phases = False
+
+    @classmethod
+    def gather_shares(cls, own: int) -> list[int]:
+        cls._shares = job_shares(own, cls.rehearsal, cls.machine.on_folded_peer)
+        return cls._shares
 
     @classmethod
     def adapt(cls, trainee: TorchTrainee, config: JobConfig) -> JobConfig:
@@ -167,7 +175,7 @@ class RehearsedExecution(Execution):
         if self.rehearsal.replicas:
             self._usual = UsualSteps(machine, self.config.replicas)
             self._witnessed.on_update = self._usual.updated
-        parts = data_ranks(layout)
+        parts = self._shares if isinstance(layout, shards.ShardLayout) else data_ranks(layout)
         self._pass = Pass(0, 1 if isinstance(feed, SourceFeed) else feed.batch, layout.batch_ranks, parts)
         if (own := parts[self.me.position]) != layout.batch_index:
             machine.warn(f"it reads share {layout.batch_index} of the samples, and its mesh says share {own}")
@@ -181,8 +189,11 @@ class RehearsedExecution(Execution):
     def _unfold_second_share(self, feed: IteratedFeed, parts: list[int]) -> None:
         """Whether a loader splits itself by rank shows only between ranks that train different samples."""
         seen = {parts[rank] for rank in self.rehearsal.real_ranks}
-        if feed._loader is not None and feed._shares == len(seen) == 1 < len(set(parts)):
+        if feed._loader is None or not feed._shares == len(seen) == 1 < len(set(parts)):
+            return
+        if 2 * self.rehearsal.processes <= MAX_PROCESSES:  # it may need a pipeline of its own
             self.machine.on_folded_peer([next(rank for rank, part in enumerate(parts) if part not in seen)])
+        self.machine.substitute("a stream's split by rank", "not looked for; use fewer replicas")
 
     def _watch_stream(self, body: Body, ranks: int, feed: IteratedFeed) -> None:
         loaders = ExtraLoaders(feed)
@@ -407,3 +418,6 @@ class RehearsedExecution(Execution):
                 f"timeouts.round is {limit_s:g} s, and a step needs {step_s:.3g} s even at the peak rate of "
                 "the GPU: raise it, or no round will end in time"
             )
+
+
+vars(shards)["gathered"] = RehearsedExecution.gather_shares  # a ``Job`` asks before it has an execution

@@ -19,12 +19,14 @@ PATIENCE_S = 60
 
 
 def note(what):
+    if os.environ["RANK"] != "0":
+        return
     with open("seen", "a") as file:
         print(f"{REPLICA}.{LIFE} {what}", file=file)
 
 
 def wait_until(is_so, what):
-    latest = time.monotonic() + PATIENCE_S
+    latest = time.monotonic() + PATIENCE_S * (os.environ["RANK"] == "0" and "again" not in RUN.name)
     while not (has_come := is_so()) and time.monotonic() < latest:
         time.sleep(0.02)
     note(what if has_come else f"never {what}")

@@ -10,6 +10,7 @@ import pytest
 
 from emulator.gpu.models import GIB, MIB
 from emulator.gpu.trend import rise
+from emulator.rehearsal._job_shares import completed
 from emulator.rehearsal.memory_fit import is_failure_of_short_run, judge
 from emulator.rehearsal.planning import FILE, read_planning
 from emulator.rehearsal.report import Blame, HostUse, Optimizing, Sizes, Usage
@@ -116,6 +117,15 @@ def test_all_pipelines_are_unfolded_at_once_unless_they_are_too_many(asking):
     assert unfolded(small, [range(asking, 64, 32)]).real_ranks == (0, 1, 8, 32, 33, 40)
     large = unfolded(dataclasses.replace(FOLDED, replicas=12, ranks=1024), [range(asking, 1024, 64)])
     assert large.real_ranks == tuple(range(0, 1024, 64)) and large.processes <= MAX_PROCESSES
+
+
+@pytest.mark.parametrize(
+    ("inner", "shares", "stages"), [(1, 64, 1), (2, 8, 4), (8, 8, 1), (8, 4, 2), (32, 2, 1)]
+)
+def test_the_shares_of_a_jobs_folded_ranks_follow_from_those_that_run(inner, shares, stages):
+    true = [rank // inner % shares for rank in range(inner * shares * stages)]
+    found = completed({rank: true[rank] for rank in (0, 1, 8, 63)}, len(true), shares)
+    assert sorted(found) == sorted(true) and all(found[rank] == true[rank] for rank in (0, 1, 8, 63))
 
 
 def test_the_figures_of_a_dry_run_in_format_1_open(tmp_path):

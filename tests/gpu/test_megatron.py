@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from emulator.rehearsal.planning import read_planning
 from fthsdp import ConfigError
 from fthsdp.adapters.megatron_checks import check_setup
 
@@ -54,6 +55,27 @@ def test_buckets_leave_during_backward_and_one_that_is_finalized_later_is_withdr
     command += ["-m", "tests.gpu.megatron_overlap_program", *layouts]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900, cwd=ROOT)
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-3000:]
+
+
+@pytest.mark.slow
+def test_a_folded_dry_run_has_all_shares_of_the_data_and_the_whole_model(tmp_path):
+    command = [
+        sys.executable,
+        "-m",
+        "fthsdp",
+        "run",
+        "--mock-gpu=h100:8",
+        "--replicas=1",
+        "--ranks=32",
+        "--fold",
+    ]
+    command += ["--steps=2", "--folder=dry", "--", ROOT / "examples/megatron_gpt.py", "--pp=2", "--tp=2"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=500, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr[-3000:]
+    model = read_planning(tmp_path / "dry").model
+    assert model.mesh == {"dp": 8}
+    # Six ranks' slices stand for all, and this model's tied embedding makes them uneven.
+    assert model.parameters == pytest.approx(6944, rel=0.15)
 
 
 @pytest.mark.slow

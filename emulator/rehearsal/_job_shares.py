@@ -1,0 +1,35 @@
+"""Completes the ``data_rank`` that the ranks of a ``Job`` give, if only some of them run the script."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+
+from ftruntime.train.model.replica_collectives import gathered
+
+from .settings import Rehearsal
+
+
+def job_shares(own: int, rehearsal: Rehearsal, unfold: Callable[[list[int]], object]) -> list[int]:
+    """Return the share of the samples that each rank of the replica reads. All ranks call it together.
+
+    Megatron-Core knows how many shares there are. Otherwise the last rank has the last, so it must run.
+    """
+    every = gathered(own)
+    if not rehearsal.folded:
+        return every
+    known = {rank: every[rank] for rank in rehearsal.real_ranks}
+    megatron = sys.modules.get("megatron.core.parallel_state")
+    if megatron is not None and megatron.is_initialized():
+        return completed(known, rehearsal.ranks, megatron.get_data_parallel_world_size())
+    if rehearsal.ranks - 1 not in known:
+        unfold([rehearsal.ranks - 1])
+    return completed(known, rehearsal.ranks, max(every) + 1)
+
+
+def completed(known: Mapping[int, int], ranks: int, shares: int) -> list[int]:
+    """Return a share for each rank, which agrees with the ``known`` ones. In a grid, runs of ranks have the
+    same share, and the shortest run that fits is taken."""
+    runs = (run for run in range(1, ranks // shares + 1) if ranks % (run * shares) == 0)
+    run = next((n for n in runs if all(rank // n % shares == share for rank, share in known.items())), 1)
+    return [known.get(rank, rank // run % shares) for rank in range(ranks)]
