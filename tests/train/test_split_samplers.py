@@ -182,7 +182,7 @@ class Own(DistributedSampler):
     def __iter__(self):
         return super().__iter__()
 
-mesh = replica_mesh(dp=2, tp=2)  # ranks 0 and 1 have one share
+mesh = replica_mesh(dp=2, cp=2)  # ranks 0 and 1 have one share
 rows, model = torch.ones(32, 1), torch.nn.Linear(1, 1).cuda()
 loader = DataLoader(rows, 2, sampler=Own(rows, 2, dist.get_rank() // 2))
 for step in Trainer(model, torch.optim.SGD(model.parameters()), loader, mesh=mesh).steps(1):
