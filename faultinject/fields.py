@@ -93,6 +93,7 @@ FIELDS: dict[str, Field] = {
     "duration": _SECONDS,
     "delay": _SECONDS,
     "seconds": _SECONDS,
+    "bits": Field("how many bits flip, an integer from 1 to 16", range(1, 17).__contains__),
     "count": _COUNT,
     "versions": _COUNT,
     "groups": Field('lists of replica numbers or "store", as [[0, 1], [2, "store"]]', _any),

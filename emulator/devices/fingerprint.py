@@ -62,6 +62,7 @@ class FingerprintDevice:
         "compute", "copy", "slow", "speed", "flip", "nan", "inf", "not_finite",
         "_grads", "_grad_bytes", "_retained", "_computing", "_ready", "compute_s",
         "_rounds", "_served", "_frozen", "_staged", "_kept_sums", "flip_probability", "flip_shift",
+        "flip_bits",
     )  # fmt: skip
 
     def __init__(self, replica: Replica, position: Position, shared: Shared, lineage: Lineage) -> None:
@@ -77,6 +78,7 @@ class FingerprintDevice:
         self.flip, self.nan, self.inf = -1, False, False
         self.speed = 1.0  # below 1 in a shrunk replica
         self.flip_probability = 0.0  # of each backward pass; 0: a flip strikes once
+        self.flip_bits = 1  # how many flip in a gradient
         self.flip_shift = 0  # moves the bit that flips in a state
         self.not_finite = False  # the gradients that were computed last are not finite
         self.step, self.lineage = 0, lineage
@@ -118,8 +120,8 @@ class FingerprintDevice:
         return [(a + b) & MASK for a, b in zip(kept, grads, strict=True)]
 
     def _corrupt(self, grads: Any) -> None:
-        """Silently flip one bit of the gradient."""
-        grads[0] ^= 1 << self.flip
+        """Silently flip bits of the gradient."""
+        grads[0] ^= adjacent_bits(self.flip, self.flip_bits, 64)
 
     def _overflow(self, grads: Any) -> None:
         """Replace the gradient by the value that stands for infinity."""
@@ -130,9 +132,9 @@ class FingerprintDevice:
         digest: int = state
         return digest
 
-    def flipped(self, state: State, part: str) -> State:
-        """Return ``state`` with one bit flipped in ``part``, which is "parameter" or "optimizer"."""
-        return state ^ (1 << (_PART_BIT[part] + self.flip_shift) % 64)
+    def flipped(self, state: State, part: str, bits: int = 1) -> State:
+        """Return ``state`` with so many ``bits`` flipped in ``part``, which is "parameter" or "optimizer"."""
+        return state ^ adjacent_bits(_PART_BIT[part] + self.flip_shift, bits, 64)
 
     def spoilt(self, data: Any) -> Any:
         """Return the chunk ``data`` with one bit flipped."""
@@ -501,18 +503,19 @@ class FingerprintDevice:
         """Drop the slowdowns that have ended, so that the device compares equal to a healthy one again."""
         self.slow = tuple(one for one in self.slow if one.end > now)
 
-    def flip_bit(self, bit: int, probability: float = 0.0) -> None:
-        """Flip one bit of the next gradient. If ``probability`` is given, instead corrupt every later
-        gradient with that probability."""
+    def flip_bit(self, bit: int, probability: float = 0.0, bits: int = 1) -> None:
+        """Flip so many ``bits`` of the next gradient, from ``bit`` down. If ``probability`` is given, instead
+        corrupt every later gradient with that probability."""
+        self.flip_bits = bits
         self.flip, self.flip_probability = bit & 63, probability or self.flip_probability
 
     def overflow(self) -> None:
         """Make the next gradient infinite."""
         self.inf = True
 
-    def flip_state(self, part: str) -> None:
-        """Flip one bit of the state, in its parameters or its optimizer."""
-        self.state = self.flipped(self.state, part)
+    def flip_state(self, part: str, bits: int = 1) -> None:
+        """Flip so many ``bits`` of the state, in its parameters or its optimizer."""
+        self.state = self.flipped(self.state, part, bits)
 
     def squeeze(self) -> None:
         """Lower the memory limit so that the next allocation fails."""
@@ -540,3 +543,8 @@ class FingerprintDevice:
             "frozen": len(self._frozen),
             "staged": len(self._staged),
         }
+
+
+def adjacent_bits(highest: int, count: int, width: int) -> int:
+    """Return a mask of ``count`` bits from ``highest`` down, which wraps around in a word of ``width``."""
+    return sum(1 << (highest - bit) % width for bit in range(count))

@@ -23,7 +23,7 @@ from ftruntime.protocol.ids import Round
 from ftruntime.seams import Corpus
 
 from ..engine.hashing import GOLDEN, mix
-from .fingerprint import FingerprintDevice, Shared, State
+from .fingerprint import FingerprintDevice, Shared, State, adjacent_bits
 from .hardware import TensorConfig
 from .tensor_ring import TensorExchange, TensorHeld
 
@@ -67,7 +67,7 @@ class TensorDevice(FingerprintDevice):
 
     def _corrupt(self, grads: Any) -> None:
         bits = grads[:1].view(torch.int64 if grads.dtype == torch.float64 else torch.int32)
-        bits ^= 1 << self.flip % (8 * grads.element_size() - 1)
+        bits ^= adjacent_bits(self.flip, self.flip_bits, 8 * grads.element_size() - 1)
 
     def _overflow(self, grads: Any) -> None:
         grads[0] = math.inf
@@ -75,11 +75,11 @@ class TensorDevice(FingerprintDevice):
     def digest_of(self, state: State) -> int:
         return int.from_bytes(checksum(state), "little")
 
-    def flipped(self, state: State, part: str) -> State:
+    def flipped(self, state: State, part: str, bits: int = 1) -> State:
         found: Tensor = state.clone()
         third = (len(state) - 1) // 3
         place = (1 if part == "parameter" else 1 + third) + self.flip_shift % third
-        _flip(found[place : place + 1])
+        _flip(found[place : place + 1], bits)
         return found
 
     def spoilt(self, data: Any) -> Any:
@@ -151,10 +151,10 @@ def _optimize(config: TensorConfig, lr_factor: float, params: Tensor, state: dic
     optimizer.step()
 
 
-def _flip(number: Tensor) -> None:
-    """Flip one bit in the mantissa of a tensor that has one element."""
+def _flip(number: Tensor, count: int = 1) -> None:
+    """Flip ``count`` bits in the mantissa of a tensor that has one element."""
     bits = number.view(torch.int64 if number.dtype == torch.float64 else torch.int32)
-    bits ^= 1 << 20
+    bits ^= adjacent_bits(20, count, 21)
 
 
 def initial_state(shared: Shared, position: int) -> Tensor:

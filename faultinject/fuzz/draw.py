@@ -236,6 +236,8 @@ DRAW: dict[str, Callable[[Random, JobShape], Any]] = {
     "duration": _seconds,
     "delay": _seconds,
     "seconds": _seconds,
+    # A study of simulated GPU faults found under 40 % of flips single (arXiv 2605.04213).
+    "bits": lambda r, shape: r.choice((1, 1, 1, 2, 2, 3, 8, 16)),
     "count": lambda r, shape: r.randint(1, 3),
     "versions": lambda r, shape: r.randint(1, 6),
     "groups": _groups,

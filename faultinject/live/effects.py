@@ -34,8 +34,8 @@ LATER_KINDS: Final = (
 CLOCK_KINDS: Final = ("clock_jump", "clock_skew")
 STATE_KINDS: Final = ("corrupt_parameter", "corrupt_optimizer")
 DISOWNING_KINDS: Final = ("zombie", "launcher_early", "launcher_twice")
-FLIPPED: Final = 1 + 2**-6  # 1.0 with one bit of its mantissa flipped, also in bfloat16
-FLIPPED_BIT: Final = 0x40  # of the second byte of a number in the state
+FIRST_FLIPPED: Final = 6  # the place in a gradient's mantissa, which bfloat16 has too
+FLIPPED_BIT: Final = 0x40  # of a byte of the state
 SUBMISSION_S: Final = 1e8  # a new submission makes the markers of earlier faults older than this
 T = TypeVar("T")
 
@@ -53,7 +53,8 @@ def restart_store(i: Injector, fault: Written) -> None:
 def spoil_gradient(i: Injector, fault: Written) -> None:
     """Corrupt the script's gradients by scaling its next backward pass. If the fault has a ``probability``,
     scale each later pass with that chance."""
-    factor = {"nan_gradient": math.nan, "inf_gradient": math.inf}.get(fault.kind, FLIPPED)
+    flipped = 1 + sum(2.0 ** -(FIRST_FLIPPED + bit) for bit in range(fault.bits or 1))
+    factor = {"nan_gradient": math.nan, "inf_gradient": math.inf}.get(fault.kind, flipped)
     draw = random.Random(0)
 
     def factors() -> Iterator[float | None]:
@@ -140,8 +141,9 @@ def steps(i: Injector, works: Iterable[T]) -> Iterator[T]:
 
 
 def bytes_to_spoil(i: Injector, trainee: Any) -> Iterator[Any]:
-    """For each due fault that corrupts the state, yield a view of the byte whose ``FLIPPED_BIT`` the caller
-    must flip. The byte is in the first parameter, or in the optimizer's first non-scalar state tensor."""
+    """For each due fault that corrupts the state, yield views of the bytes whose ``FLIPPED_BIT`` the caller
+    must flip. They are the second and the first byte of each number in turn, in the first parameter or in the
+    optimizer's first non-scalar state tensor."""
     import torch
 
     states = (state for one in trainee.optimizers.all for state in one.state.values())
@@ -151,7 +153,9 @@ def bytes_to_spoil(i: Injector, trainee: Any) -> Iterator[Any]:
             shards = (getattr(each, "_local_tensor", each).data for each in tensors)
             for shard in itertools.islice((shard for shard in shards if shard.numel()), 1):
                 i.acted(fault)
-                yield shard.view(-1).view(torch.uint8)[1]
+                numbers = shard.view(-1, 1).view(torch.uint8)
+                for bit in range(min(fault.bits or 1, 2 * len(numbers))):
+                    yield numbers[bit // 2, 1 - bit % 2]
 
 
 def _of_other_program(works: Iterable[Any]) -> Iterator[Any]:

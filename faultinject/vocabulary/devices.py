@@ -76,18 +76,20 @@ class Slow(Fault, frozen=True, kw_only=True, tag="slow"):
 
 
 class CorruptGradient(Fault, frozen=True, kw_only=True, tag="corrupt_gradient"):
-    """One bit of a gradient flips before FTAR sums it.
+    """Bits of a gradient flip before FTAR sums it.
 
     It hits the next backward pass, once. No error is raised: only the checker, which knows what the
     devices should have computed, can see it.
 
     probability: the GPU stays faulty until its process ends, and each backward pass is hit with this chance
+    bits: how many bits flip
     """
 
     TRAITS = Trait.ON_REQUEST
 
     rank: Rank
     probability: float | None = None
+    bits: int = 1
 
 
 class NanGradient(Fault, frozen=True, kw_only=True, tag="nan_gradient"):
@@ -110,17 +112,25 @@ class InfGradient(Fault, frozen=True, kw_only=True, tag="inf_gradient"):
 
 
 class CorruptParameter(Fault, frozen=True, kw_only=True, tag="corrupt_parameter"):
-    """One bit of the parameters flips. The rank's state then differs from that of other replicas with the
-    same lineage, until the rank installs another state (``docs/guarantees.md``, 4)."""
+    """Bits of the parameters flip. The rank's state then differs from that of other replicas with the
+    same lineage, until the rank installs another state (``docs/guarantees.md``, 4).
+
+    bits: how many bits flip
+    """
 
     TRAITS = Trait.ON_REQUEST
 
     rank: Rank
+    bits: int = 1
 
 
 class CorruptOptimizer(Fault, frozen=True, kw_only=True, tag="corrupt_optimizer"):
-    """One bit of the optimizer state flips. Parameters differ from the next update on."""
+    """Bits of the optimizer state flip. Parameters differ from the next update on.
+
+    bits: how many bits flip
+    """
 
     TRAITS = Trait.ON_REQUEST
 
     rank: Rank
+    bits: int = 1

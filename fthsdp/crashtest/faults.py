@@ -422,6 +422,10 @@ class Menu:
             "launcher_delay": {"replica": own, "seconds": brief},
             "launcher_twice": {"replica": own, "seconds": brief},
             "launcher_down": {"replica": own, "duration": brief},
+            **{
+                f"corrupt_{part}": {"rank": [rank], "bits": [1, 2, 3]}
+                for part in ("gradient", "parameter", "optimizer")
+            },
             "link_flap": {"replica": own, "duration": brief},
             "partition": {"groups": [((rank[0],), (*others, "store"))], "duration": brief},
         }

@@ -66,6 +66,13 @@ def test_a_corrupt_state_is_detected_and_explained_by_its_fault(kind: Any, fidel
     assert ran.result.corruptions_seen == 1
 
 
+@pytest.mark.parametrize("kind", [v.CorruptGradient, *STATE])
+def test_several_flipped_bits_are_detected_as_one_corruption(kind: Any) -> None:
+    ran = run([kind(rank=(1, 1), at=50.0, bits=16)], steps=8)
+    assert ran.result.ok, ran.result.failures
+    assert ran.result.corruptions_seen == 1
+
+
 @pytest.mark.parametrize("kind", STATE)
 def test_without_the_fault_in_the_log_the_same_state_is_a_violation(kind: Any) -> None:
     ran = run([kind(rank=(1, 1), at=50.0)], steps=8)
