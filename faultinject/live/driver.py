@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import groupby
 from typing import Any, Final
 
 from ftruntime.driver import Driver
@@ -45,10 +46,18 @@ class PointedDriver(Driver):
     def _carry_out(self, effects: Sequence[f.Effect]) -> None:
         """Carry out the effects one by one, so that a fault injected at one effect comes after all earlier
         effects and before all later ones."""
-        for effect in effects:
-            if name := point_of_effect(self.rank, effect):
+        for run in _one_by_one(effects):
+            if name := point_of_effect(self.rank, run[0]):
                 self.reached(name)
-            super()._carry_out([effect])
+            super()._carry_out(run)
+
+
+def _one_by_one(effects: Sequence[f.Effect]) -> Iterator[list[f.Effect]]:
+    """Yield each effect by itself, except consecutive chunks of the ring. They have no fault point, and a
+    driver joins them into one frame only if it gets them together."""
+    for is_post, alike in groupby(effects, lambda effect: isinstance(effect, f.Post)):
+        run = list(alike)
+        yield from [run] if is_post else ([effect] for effect in run)
 
 
 class FaultyClock:
@@ -114,9 +123,9 @@ class StrikingDriver(PointedDriver):
         return bool(slow)
 
     def _carry_out(self, effects: Sequence[f.Effect]) -> None:
-        for effect in effects:
-            carry_out = partial(super()._carry_out, [effect])
-            if not self.slow_fetch.holds(effect, carry_out):
+        for run in _one_by_one(effects):
+            carry_out = partial(super()._carry_out, run)
+            if not self.slow_fetch.holds(run[0], carry_out):
                 carry_out()
 
     @property
@@ -149,7 +158,7 @@ class StrikingDriver(PointedDriver):
                 frame.views[-1] = memoryview(spoilt)
         delay_s = self.network.delay_s(self.address, to, size) + transfer_s(size, factor)
         if delay_s or not self._delayed.empty:  # its round may be over by then, and its memory reused
-            frame.views = [memoryview(bytes(view)) for view in frame.views]
+            frame.views = [memoryview(bytearray(view)) for view in frame.views]  # a lent one is writable
         # A payload lands in memory that the receiver has set aside for it once.
         is_doubled = len(frame.views) == 1 and self.network.duplicates(self.address, to)
         for each in (frame, frame.again()) if is_doubled else (frame,):
