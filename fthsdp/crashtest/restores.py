@@ -91,7 +91,9 @@ class Restores:
                 if reached.get(start) != view.first.base:
                     earlier = [each for each in self._ending_at(step.number) if each.place < step.place]
                     named = [each for each in earlier if each.view.first.lineage == view.first.base]
-                    yield from self._compare(view, step.number, named or earlier, step)
+                    # A shrunk replica's state is not recorded, and rounds otherwise than a lost step's.
+                    is_named = any(each.view.first.lineage == view.first.base for each in self._steps)
+                    yield from self._compare(view, step.number, named if is_named else earlier, step)
                 reached[start] = view.first.lineage
         ends: dict[str, View] = defaultdict(View)
         for record in self._records:
