@@ -107,6 +107,7 @@ class Edits:
         self._compare_trained(thawed)
         numbers = self._groups(reader, near, stored.numbers, thawed)
         states = self._objects(reader, near, stored.states, names)
+        self._follow_sharding(reader, near)
         of_optimizer = stored.optimizer
         if (self.sources or not is_same) and (self._is_trained or of_optimizer is not None):
             of_optimizer = self._trainee.content.optimizer.fitted(of_optimizer, thawed, self.sources)
@@ -114,6 +115,24 @@ class Edits:
             return values
         fitted = PlainValues(numbers, states, of_optimizer, stored.last_update)
         return np.frombuffer(bytearray(fitted.packed()), np.uint8)
+
+    def _follow_sharding(self, reader: CheckpointReader, near: int) -> None:
+        """Find the objects' tensors that were sharded and are no longer, or the reverse, as an average of the
+        weights is with its model. A sharded one is stored once, and any other by each rank."""
+        for part in (part for one in self._trainee.content.objects for part in one.parts):
+            if self._has_tensors or part.path in self.new_paths:
+                continue
+            once = self._moved.get(part.path, part.path)[-2:]
+            by_rank = (PER_RANK, *once)
+            key = ".".join(keys_of(part._replace(path=by_rank), near))
+            was_sharded = key not in reader.index(near).state_dict_metadata
+            # Several ranks may each have had values of their own.
+            if was_sharded == (part.path[0] == PER_RANK) and (was_sharded or reader.ranks == 1):
+                self._moved[part.path] = once if was_sharded else by_rank
+
+    @property
+    def has_other_keys(self) -> bool:
+        return bool(self.new_paths or self._moved)
 
     def stored_parts(self, parts: Iterable[Part]) -> Iterator[Part]:
         """Yield those of ``parts`` that the checkpoint has, with the paths that they have there."""

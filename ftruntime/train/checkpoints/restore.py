@@ -88,7 +88,7 @@ def load_state(
         if edits is not None:
             stored, objects = _read_values(reader, near)
             values = edits.fitted(reader, near, stored, objects)
-            is_edited = values is not stored or bool(edits.new_paths)
+            is_edited = values is not stored or edits.has_other_keys
         is_cut_anew = reader.ranks == ranks and (
             other_mesh or not _has_own_shards(reader, names, state, position, edits)
         )

@@ -278,7 +278,7 @@ def pieces_of(entry: Any, stored: Box, wanted: Box, target: Tensor) -> Iterator[
     """Yield the byte ranges to read in order to load the region ``wanted`` of a tensor into ``target``. The
     item ``entry`` holds the region ``stored``. Of a large item, only blocks with wanted rows are read."""
     blocks = _blocks(entry)
-    if blocks is None or not blocks.elements or entry.length <= BLOCK_BYTES:
+    if blocks is None or not blocks.elements or entry.length <= BLOCK_BYTES or not stored.shape:
         at = entry.offset + blocks.elements if blocks is not None and blocks.elements else 0
         yield Piece(entry.offset, entry.offset + entry.length, entry, at, stored, wanted, target)
         return
