@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from conformance._shipped import machine
-from conformance.allreduce import AllReduceConformance
+from conformance.allreduce.rounding import RoundingConformance
 from conformance.wires import WireConformance
 from conformance.wires.suite import Make
 from ftruntime.ftar.library.collective import Collective, Nccl
@@ -25,7 +25,7 @@ def only_rdma(monkeypatch: pytest.MonkeyPatch) -> None:
     ucx.configure("127.0.0.1")
 
 
-class _AllReduce(AllReduceConformance):
+class _AllReduce(RoundingConformance):
     capabilities = frozenset({"bfloat16", "float16", "names"})
 
 
@@ -51,9 +51,11 @@ class TestNccl(_AllReduce):
         monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "1")
         monkeypatch.setenv("TORCH_NCCL_EXTRA_DUMP_ON_EXEC", "0")
 
-        def on_its_own_gpu(me: MemberId, dtype: str, timeout_s: float) -> AllReduce:
+        def on_its_own_gpu(me: MemberId, dtype: str, timeout_s: float, wire_dtype: str = "same") -> AllReduce:
             torch.cuda.set_device(me.replica)
-            return Collective(me, Nccl(), dtype, host="127.0.0.1", patience=timeout_s)
+            back_end = Collective(me, Nccl(), dtype, host="127.0.0.1", patience=timeout_s)
+            back_end.sends_bfloat16 = wire_dtype == "bfloat16"
+            return back_end
 
         return on_its_own_gpu
 
@@ -70,6 +72,17 @@ class TestFtar(_AllReduce):
         from ftruntime.ftar.device.kernels import INTERPRETED
 
         return "compiled kernels (set TRITON_INTERPRET=0)" if INTERPRETED else ""
+
+
+class TestFtarInPython(TestFtar):
+    """FTAR in host memory, without its native loop."""
+
+    stalls = 150  # each of its rounds takes several times as long
+    timeout_s = 1.0
+
+    @pytest.fixture(autouse=True)
+    def python_loop(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setenv("FTHSDP_FTAR_LOOP", "python")
 
 
 @pytest.mark.usefixtures("only_rdma")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import queue
+import sys
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from functools import partial
+from types import FrameType
 from typing import Any, Final, TypeAlias
 
 import torch
@@ -118,6 +120,10 @@ class Ring:
             return request
         offered = self._callers[me].submit(partial(back_end.sum_buffers, request.sizes)).result(BOUND_S)
         return request._replace(sums=offered or request.sums)
+
+    def profile(self, me: MemberId, function: Callable[[FrameType, str, Any], object] | None) -> None:
+        """Set the profile function of the thread that makes the calls to ``me``."""
+        self._callers[me].submit(partial(sys.setprofile, function)).result(BOUND_S)
 
     def requests(self, grads: dict[MemberId, Sums], **more: Any) -> dict[MemberId, Summing]:
         """Build the next all-reduce request for each member in ``grads``. ``more`` sets further fields."""

@@ -15,14 +15,15 @@ import gc
 import inspect
 import itertools
 import math
+import random
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import ClassVar, Final
+from typing import ClassVar, Final, Literal
 
 import psutil
 import pytest
@@ -40,6 +41,7 @@ from ftruntime.seams import AllReduce, Summing
 
 from .remote import RemoteMember
 from .ring import BOUND_S, PROGRESS, STALE, Join, Outcomes, Ring, RoundFailed, Sums, total
+from .stalls import Stalls
 
 LENGTHS: Final = ((1,), (0, 3), (7, 64, 1), (1000,), (333, 2))
 DELAY_S: Final = 0.2  # long enough to expose a back end that does not wait
@@ -47,6 +49,7 @@ PROMPT_S: Final = 1.0  # within which a round ends once it is given up
 LONGER: Final = (1, 3, 9)  # multiples of ``timeout_s`` with which a test of failures is tried
 FATAL: Final = (ErrorClass.LOCAL_FATAL, ErrorClass.JOB_FATAL)
 GRADIENT: Final = 6  # the guarantee
+DURABILITY: Final = 11
 LONG: Final = 20_011  # elements of a bucket that a back end may treat otherwise than a short one
 POLLS: Final = (0, 1, 2, 3, 5, 8, 13, 34, 89)  # calls of ``given_up`` after which a member gives up
 
@@ -63,6 +66,7 @@ class AllReduceConformance(Conformance):
 
     members:    the number of members in the ring
     examples:   how many sequences of rounds are drawn
+    stalls:     at how many lines of the back end a member is stalled; of more, the seed chooses so many
     device:     the device that holds the gradients
     timeout_s:  ``timeouts.chunk`` in tests that may have to wait for it
     patience_s: ``timeouts.chunk`` in all other tests, so that a busy machine fails no round
@@ -77,6 +81,7 @@ class AllReduceConformance(Conformance):
     sums: ClassVar[str] = ""
     members: ClassVar[int] = 3
     examples: ClassVar[int] = 10
+    stalls: ClassVar[int] = 300
     device: ClassVar[str] = "cpu"
     timeout_s: ClassVar[float] = 2.0
     patience_s: ClassVar[float] = 60.0
@@ -161,7 +166,10 @@ class AllReduceConformance(Conformance):
 
     def test_g6_infinity_and_nan_reach_every_member(self, ring: Ring) -> None:
         """Inf and NaN must reach every member's sums, because a job skips a step whose sum is not finite."""
-        grads = ring.whole(self._everyone, (40,))
+        self._spreads_infinity_and_nan(ring, 40)
+
+    def _spreads_infinity_and_nan(self, ring: Ring, length: int) -> None:
+        grads = ring.whole(self._everyone, (length,))
         grads[ring.ids[0]][0][3], grads[ring.ids[1]][0][30] = math.inf, math.nan
         found = ring.reduce(grads)
         for me, sums in found.items():
@@ -299,6 +307,32 @@ class AllReduceConformance(Conformance):
             holders = _holders(ring, requests, expected)
             ring.expect(ring.finish(started), expected)
             hold(len(holders) > 1, "two members have the sums when the first returns", f"{len(holders)} had")
+
+    @pytest.mark.randomised
+    def test_g6_a_member_may_stall_at_each_of_its_steps(self, ring: Ring) -> None:
+        """A back end that reuses a buffer or reports data too early is right as long as nobody is slow."""
+        self._stalled(ring, (5000, 7), self.stalls)
+
+    def _stalled(self, ring: Ring, lengths: Sequence[int], most: int) -> None:
+        """Only Python code on the member's own thread is stalled, also where it waits for native code."""
+        ring.check(self._everyone, lengths)
+        ring.profile(ring.ids[0], seen := Stalls())
+        ring.check(self._everyone, lengths)
+        ring.profile(ring.ids[0], None)
+        places = random.Random(self.seed).sample(list(seen.places), min(most, len(seen.places)))
+        for number, place in enumerate(places):
+            slow, grads = ring.ids[number % self.members], ring.whole(self._everyone, lengths)
+            requests, expected = ring.requests(grads), total(grads)
+            ring.note(f"{slow} stalls in line {place[1]} of {place[0]}")
+            ring.profile(slow, Stalls(place))
+            started = ring.start(requests)
+            wait(started.values(), BOUND_S, FIRST_COMPLETED)
+            holders = _holders(ring, requests, expected)
+            ring.expect(ring.finish(started), expected)
+            ring.profile(slow, None)
+            if len(holders) < 2:
+                promised = "two members have the sums when the first returns"
+                raise Broken(promised, f"{len(holders)} had", ring.history(), DURABILITY)
 
     # -- failures --------------------------------------------------------------------------------
 
@@ -629,15 +663,30 @@ def _takes_timeout(join: Join) -> bool:
     return "timeout_s" in inspect.signature(join).parameters
 
 
-def _as_a_job(sums: str, members: int, device: str, me: MemberId, dtype: str, timeout_s: float) -> AllReduce:
+def _as_a_job(
+    sums: str,
+    members: int,
+    device: str,
+    me: MemberId,
+    dtype: str,
+    timeout_s: float,
+    wire_dtype: Literal["same", "bfloat16"] = "same",
+) -> AllReduce:
     from ftruntime.ftar.backends import chosen
+    from ftruntime.ftar.library.collective import Collective
 
-    ftar, timeouts = Ftar(sums=sums, chunk_bytes=4096, slots=4), Timeouts(chunk=timeout_s)
+    ftar, timeouts = (
+        Ftar(sums=sums, chunk_bytes=4096, slots=4, wire_dtype=wire_dtype),
+        Timeouts(chunk=timeout_s),
+    )
     config = JobConfig(replicas=members, ranks_per_replica=1, ftar=ftar, timeouts=timeouts)
     try:
-        return chosen(config, dtype, "127.0.0.1", device)(me)
+        back_end = chosen(config, dtype, "127.0.0.1", device)(me)
     except ConfigError as error:
         raise Misuse(str(error)) from None
+    if isinstance(back_end, Collective):  # in a job, ``Verified`` sets this
+        back_end.sends_bfloat16 = wire_dtype == "bfloat16"
+    return back_end
 
 
 def _all_failed(found: Outcomes) -> list[ErrorReport]:

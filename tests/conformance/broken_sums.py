@@ -110,6 +110,22 @@ class TestSumsInAnOrderOfItsOwn(Base):
             return members[own:] + members[:own]
 
 
+class TestAnnouncesItsGradientsBeforeItCopiesThem(Base):
+    """It gives the others some time for their copies, which suffices unless one of them is stalled."""
+
+    fails = frozenset({"test_g6_a_member_may_stall_at_each_of_its_steps"})
+
+    class made(Sums):
+        def all_reduce(self, wanted):
+            own = self.read(wanted)
+            shown = [torch.zeros_like(grad) for grad in own]
+            grads = self.exchange(wanted, "grads", shown)
+            torch._foreach_copy_(shown, own)
+            time.sleep(0.001)
+            self.add([grads[member] for member in wanted.members], wanted.sums)
+            self.exchange(wanted, "done", None)
+
+
 class TestBlamesTheWrongOne(Base):
     fails = frozenset({"test_g10_who_does_not_come_is_named"})
 

@@ -14,6 +14,7 @@ pytest_plugins = ["tests.cuda.host_kernels"]
 class TestNccl(AllReduceConformance):
     capabilities = frozenset({"bfloat16", "float16", "names"})
     device = "cuda:0"
+    stalls = 10
     sums = "nccl"
 
 

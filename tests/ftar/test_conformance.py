@@ -25,8 +25,14 @@ def communicator(me, dtype, timeout_s, wire, native=False):
     )
 
 
+class Briefly(AllReduceConformance):
+    def test_g6_a_member_may_stall_at_each_of_its_steps(self, ring):
+        """These have small chunks. The suites of the shipped back ends try all lines."""
+        self._stalled(ring, (400, 7), most=5)
+
+
 @pytest.mark.quick
-class TestFtarInMemory(AllReduceConformance):
+class TestFtarInMemory(Briefly):
     capabilities = EVERYTHING
     timeout_s = 1.0
 
@@ -39,7 +45,7 @@ class TestFtarInMemory(AllReduceConformance):
 
 
 @pytest.mark.slow
-class TestFtarOnNixl(AllReduceConformance):
+class TestFtarOnNixl(Briefly):
     native = False
     capabilities = EVERYTHING
     timeout_s = 1.0
@@ -57,7 +63,7 @@ class TestNativeLoopOnNixl(TestFtarOnNixl):
     native = True
 
 
-class TestFtarOfAJob(AllReduceConformance):
+class TestFtarOfAJob(Briefly):
     capabilities = EVERYTHING
     sums = "ftar"
 
@@ -67,6 +73,6 @@ class TestFtarOfAJob(AllReduceConformance):
 
 
 @pytest.mark.slow
-class TestGloo(AllReduceConformance):
+class TestGloo(Briefly):
     capabilities = EVERYTHING
     sums = "nccl"
