@@ -19,6 +19,7 @@ from ftruntime import train
 from ftruntime.train.loop.seeking import PATIENCE_S
 
 from . import parts
+from .draws import draw
 from .recipe import BATCH, RAMP, SAMPLERS, SHARDS, STREAMS, Recipe
 
 DAMAGED_EVERY: Final = 7
@@ -43,6 +44,7 @@ class _Samples(data.Dataset[Any]):
         self._inputs, self._targets = parts.samples(recipe)
         self._recipe = recipe
         self._epoch = 0
+        self.shift = 0
 
     def set_epoch(self, epoch: int) -> None:
         self._epoch = epoch
@@ -53,14 +55,37 @@ class _Samples(data.Dataset[Any]):
     def __getitem__(self, index: Any) -> Any:
         if self._recipe.has("damaged") and index % DAMAGED_EVERY == 3:
             raise ValueError("the sample is damaged")
-        drawn = [draw()] if self._recipe.has("augmented") else []
-        index = (index + self._epoch) % len(self)
+        drawn = [torch.tensor(draw(), dtype=torch.float64)] if self._recipe.has("augmented") else []
+        index = (index + self._epoch + self.shift) % len(self)
         return self._inputs[index], self._targets[index], *drawn
 
 
-def draw() -> float:
-    """Draw from the global generators of torch, NumPy and Python."""
-    return torch.rand((), device="cpu").item() + np.random.rand() + random.random()
+def change_with_epoch(loader: Any, epoch: int) -> None:
+    """Give the sampler and the dataset the values of ``epoch``, as a curriculum does."""
+    loader.sampler.weights = (torch.arange(len(loader.dataset)) % 3 != epoch % 3).double()
+    loader.dataset.shift = 2 * (epoch // 2)
+
+
+def _shuffled_globally(size: int) -> list[int]:
+    """Return an order that depends on the global generators of torch, NumPy and Python."""
+    order: list[int] = np.random.permutation(torch.randperm(size).numpy()).tolist()
+    return random.sample(order, size)
+
+
+class _PrivateOrders:
+    """Gives a new order at each call, from generators of torch, NumPy and Python that are seeded once."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._generators = torch.Generator().manual_seed(1), np.random.default_rng(2), random.Random(3)
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __iter__(self) -> Iterator[int]:
+        of_torch, of_numpy, of_python = self._generators
+        order = of_numpy.permutation(torch.randperm(self._size, generator=of_torch).numpy())
+        return iter(of_python.sample(order.tolist(), self._size))
 
 
 class _Stream(data.IterableDataset[Any]):
@@ -80,6 +105,22 @@ class _Stream(data.IterableDataset[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         return map(self._dataset.__getitem__, self._order())
+
+
+class _GlobalStream(_Stream):
+    def _order(self) -> list[int]:
+        return _shuffled_globally(len(self._dataset))
+
+
+class _PrivateStream(data.IterableDataset[Any]):
+    """Is not told its epoch, so a restart must repeat the earlier ones to get its order."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+        self._orders = _PrivateOrders(len(dataset))
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self._dataset.__getitem__, self._orders)
 
 
 class _StatefulStream(_Stream):
@@ -152,6 +193,11 @@ class _OwnSampler:
         return iter([batch.tolist() for batch in order.split(self._batch)] if self._batch else order.tolist())
 
 
+class _GlobalSampler(_OwnSampler):
+    def __iter__(self) -> Iterator[Any]:
+        return iter(_shuffled_globally(self._size))
+
+
 class _CarryingSampler(_OwnSampler):
     """Each epoch's order follows from the one before, so a restart cannot go straight to its epoch."""
 
@@ -207,12 +253,17 @@ def _map_style(recipe: Recipe) -> Any:
         parts.tokens(recipe).numpy().astype("uint16").tofile(path)
         dataset = train.TokenFile(path, parts.LENGTH)
     if recipe.has("mixture"):
-        dataset = train.Mixture([Subset(dataset, range(first, size, 2)) for first in (0, 1)], [0.7, 0.3])
+        halves = [Subset(dataset, range(first, size, 2)) for first in (0, 1)]
+        dataset = train.Mixture(halves, [recipe.first_weight, round(1 - recipe.first_weight, 2)])
     samplers: dict[str, Any] = {
         "subset": lambda: data.SubsetRandomSampler(range(0, size, 2)),
         "distributed": lambda: data.DistributedSampler(dataset, 1, 0, seed=5),
         "weighted": lambda: data.WeightedRandomSampler([1.0 + 2 * (n % 2) for n in range(size)], size),
+        "reweighted": lambda: data.WeightedRandomSampler([1.0] * size, size),
+        "generator": lambda: data.RandomSampler(dataset, generator=torch.Generator().manual_seed(5)),
         "sampler": lambda: _OwnSampler(size),
+        "global": lambda: _GlobalSampler(size),
+        "private": lambda: _PrivateOrders(size),
         "carrying": lambda: _CarryingSampler(size),
         "split": lambda: _SplitSampler(size, *_share(recipe)),
     }
@@ -224,7 +275,7 @@ def _map_style(recipe: Recipe) -> Any:
             order = {"batch_size": BATCH, "sampler": samplers[word]()}
         case _:
             order = {"batch_size": BATCH, "shuffle": recipe.has("shuffled")}
-    loader = DataLoader(dataset, num_workers=int(recipe.has("workers")), **order)
+    loader = DataLoader(dataset, **_workers(recipe), **order)
     return train.Repeated(loader, 2) if recipe.has("repeated") else loader
 
 
@@ -249,9 +300,18 @@ def _other_feed(recipe: Recipe) -> Any:
     if recipe.has("old_stream"):
         rank = f"{os.environ.get('FTHSDP_REPLICA')}-{os.environ.get('RANK')}"
         return DataLoader(_OldStream(dataset, rank), BATCH)
-    kind = _StatefulStream if recipe.has("stateful_stream") else _Stream
+    kinds = {
+        "stateful_stream": _StatefulStream,
+        "global_stream": _GlobalStream,
+        "private_stream": _PrivateStream,
+    }
+    kind: Any = next((kind for word, kind in kinds.items() if recipe.has(word)), _Stream)
     stream = kind(dataset, *_share(recipe)) if recipe.has("split_stream") else kind(dataset)
-    return DataLoader(stream, BATCH, num_workers=int(recipe.has("workers")))
+    return DataLoader(stream, BATCH, **_workers(recipe))
+
+
+def _workers(recipe: Recipe) -> dict[str, Any]:
+    return {"num_workers": int(recipe.has("workers")), "persistent_workers": recipe.has("persistent")}
 
 
 def _share(recipe: Recipe) -> tuple[int, int]:

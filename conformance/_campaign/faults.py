@@ -1,7 +1,7 @@
 """Writes the faults that take one job through the hard situations, one after another.
 
 A feature can go wrong in any recovery, and a job's start costs more than its steps. So each job of the suite
-gets all of these episodes in one run. The seed chooses the replicas and ranks that they hit.
+gets all of these episodes in one run, unless it is brief. The seed chooses the replicas and ranks they hit.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from faultinject._situations import Situation
 from .recipe import Recipe
 
 STEPS: Final = 44
+BRIEF_STEPS: Final = 20
 SAVE_EVERY: Final = 4
 PAUSE_S: Final = 0.4
 SLOW_S: Final = 3600.0  # a source stays slow until the job restarts as a whole
@@ -61,7 +62,9 @@ class _Writer:
             yield v.Evaluation(replica=b, step=5, point=FIRST_POINT, duration=PAUSE_S)
         # The second replica dies when the round of the first has failed, so the survivor retries twice.
         yield crash(b, 10, FIRST_POINT)
-        yield crash(c, 10, "round.abort" if self._recipe.batch == "constant" else "compute.reuse")
+        # It reuses its gradients only if the retry gives it the same samples.
+        reuses = self._recipe.batch == "elastic" and "streams" not in self._recipe.config
+        yield crash(c, 10, "compute.reuse" if reuses else "round.abort")
         yield v.CorruptRange(rank=(a, 0), step=10, point=FIRST_POINT)
         yield crash(c, 15, "apply.begin")
         yield crash(c, 15, self._random.choice(("fetch.stage", "install.begin")))
@@ -117,10 +120,32 @@ class _Writer:
         yield v.JobKilled(step=11, point="apply.done")
         yield self._crash(self._b, 12, "compute.bucket")
 
+    def brief(self) -> Iterator[Any]:
+        """Yield a recovery, a return to a checkpoint, and another recovery. A replica without others also
+        recovers from a checkpoint. A second edit gets a third submission."""
+        recipe = self._recipe
+        if recipe.has("corrupted"):  # the other two outvote it
+            yield v.CorruptParameter(rank=(self._a, 0), step=4, point=FIRST_POINT, bits=2)
+            yield v.CorruptOptimizer(rank=(self._b, 0), step=11, point=FIRST_POINT, bits=3)
+            return
+        yield self._crash(self._a % recipe.replicas, 5, "compute.bucket")
+        loses_store = recipe.replicas == 1 and not recipe.edits
+        yield v.JobKilled(step=10, point="apply.done", folder="checkpoints_only" if loses_store else "same")
+        if recipe.edits[1:]:
+            yield v.JobKilled(step=15, point="apply.done")
+        elif recipe.has("sent_back"):
+            yield v.Order(replica=0, order="go_back", step=14, point=FIRST_POINT)
+        else:
+            yield v.Crash(rank=(self._b % recipe.replicas, 0), step=14, point="apply.begin")
+
 
 def episodes(recipe: Recipe, seed: int) -> Episodes:
-    """Return the faults for ``recipe``, which has three replicas and trains about ``STEPS`` steps."""
+    """Return the faults for ``recipe``, which is brief, or has three replicas and about ``STEPS`` steps."""
     write = _Writer(recipe, seed)
+    if recipe.steps == BRIEF_STEPS:
+        # An edit begins a new event log, which no longer shows the restart.
+        restarts = not (recipe.edits or recipe.has("corrupted"))
+        return Episodes((*write.brief(),), frozenset([Situation.RESTART_FROM_CHECKPOINT] * restarts))
     if recipe.has("new_rate", "new_batch"):
         return Episodes((*write.edits(),), frozenset({Situation.REPLICA_AWAY}))
     if recipe.shrinks:

@@ -1,17 +1,20 @@
-"""The whole jobs of the suite. ``tests/campaign/test_features.py`` checks that they use every feature.
+"""The whole jobs of the suite. ``.ci/full executed`` checks that they run the code that can change a model.
 
 A job has one kind of data, so there are as many jobs as kinds, and the other features are spread over them. A
 constant batch shows more, since each step must then equal the baseline run's, also in its random numbers.
+A brief job has few faults, and covers what the others cannot have: other numbers of replicas and ranks, edits
+between two submissions, and further kinds of data.
 """
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from .faults import SAVE_EVERY, STEPS
-from .recipe import Recipe
+from .faults import BRIEF_STEPS, SAVE_EVERY, STEPS
+from .recipe import MANY_SAMPLES, Recipe
 
 FEW: Final = 101  # samples; a prime, so that steps span epochs and the last batch is short
+FEWER: Final = 37  # so that each fault of a brief job comes in another epoch
 OUTAGE: Final = {"timeouts": {"chunk": 2.0}}  # a job with this timeout also loses its network
 TAKEOVER: Final = {"max_stream_lag": 4}  # survivors soon train the streams of a replica that is away
 
@@ -19,6 +22,16 @@ TAKEOVER: Final = {"max_stream_lag": 4}  # survivors soon train the streams of a
 def _job(data: str, batch: str, habit: str, **more: Any) -> Recipe:
     usual: dict[str, Any] = {"steps": STEPS, "save_every": SAVE_EVERY, "accumulation": 2, "cluster": "gpu"}
     return Recipe(data=data, batch=batch, habit=habit, replicas=3, **usual | more)
+
+
+def _brief(data: str, habit: str, **more: Any) -> Recipe:
+    usual: dict[str, Any] = {
+        "steps": BRIEF_STEPS,
+        "save_every": SAVE_EVERY,
+        "accumulation": 2,
+        "samples": FEWER,
+    }
+    return Recipe(data=data, habit=habit, **usual | more)
 
 
 JOBS: Final = {
@@ -31,18 +44,19 @@ JOBS: Final = {
         max_norm=0.5,
         samples=FEW,
         epochs=5,
+        cluster="local",
         audit=True,
         config={"lr_scaling": "linear", "compare_every": 2},
     ),
     "mixture": _job(
         "mixture tokens workers ramp",
         "constant",
-        "state metrics average",
+        "metrics average",
         model="buffers unused balanced",
         optimizer="grouped",
         schedule="function",
         samples=FEW,
-        config={"catch_up": {"mode": "tap"}, "milestone_every": 12},
+        config={"catch_up": {"mode": "tap"}, "milestone_every": 12, "compare_every": 4},
     ),
     "scaler": _job(
         "carrying augmented",
@@ -89,7 +103,8 @@ JOBS: Final = {
     "source": _job(
         "source",
         "elastic",
-        "values_bytes",
+        "values_bytes state",
+        model="unused",
         optimizer="sgd",
         accumulation=1,
         max_norm=0.5,
@@ -98,7 +113,7 @@ JOBS: Final = {
     "split_sampler": _job(
         "split augmented",
         "constant",
-        "state metrics average",
+        "metrics average",
         model="buffers",
         layout="fsdp",
         accumulation=1,
@@ -109,7 +124,7 @@ JOBS: Final = {
     "split_stream": _job(
         "split_stream",
         "elastic",
-        "state cold",
+        "apart cold",
         model="unused",
         layout="copies",
         cluster="local",
@@ -142,7 +157,7 @@ JOBS: Final = {
     "own_gradients": _job(
         "batches",
         "constant",
-        "own_gradients state",
+        "own_gradients apart",
         schedule="chained",
         cluster="local",
         samples=FEW,
@@ -151,7 +166,7 @@ JOBS: Final = {
     "bytes": _job(
         "bytes",
         "constant",
-        "state metrics before",
+        "state metrics before small",
         model="unused",
         schedule="scheduler",
         accumulation=1,
@@ -170,7 +185,7 @@ JOBS: Final = {
         offload=True,
     ),
     "tensor_parallel": _job(
-        "restarting", "constant", "state early_stop", layout="tp", cluster="local", max_norm=0.5, samples=FEW
+        "restarting", "constant", "early_stop", layout="tp", cluster="local", max_norm=0.5, samples=FEW
     ),
     "pipeline": _job(
         "list", "elastic", "none", layout="pp", cluster="local", accumulation=1, config=TAKEOVER
@@ -187,5 +202,63 @@ JOBS: Final = {
     ),
     "shrinking": _job(
         "distributed", "constant", "none", layout="shrink", cluster="local", max_norm=0.5, samples=FEW
+    ),
+    "alone": _brief(
+        "global workers augmented",
+        "apart metrics scaler overflow before",
+        replicas=1,
+        model="buffers unused tied",
+        schedule="chained",
+        max_norm=0.5,
+    ),
+    "alone_on_gpu": _brief(
+        "generator augmented", "apart metrics", replicas=1, cluster="gpu", model="unused", max_norm=0.5
+    ),
+    "copies_on_gpus": _brief(
+        "loader",
+        "before",
+        replicas=1,
+        layout="copies",
+        cluster="gpu",
+        model="buffers tied",
+        max_norm=0.5,
+    ),
+    "private_stream": _brief("private_stream augmented", "metrics small", optimizer="lookahead"),
+    "global_stream": _brief("global_stream workers persistent augmented", "metrics", model="frozen"),
+    "stream_in_workers": _brief("stateful_stream workers augmented", "metrics", replicas=1, samples=FEW),
+    "slow_seek": _brief("old_stream", "none", samples=MANY_SAMPLES),
+    "curriculum": _brief("reweighted augmented", "apart metrics sent_back", schedule="scheduler"),
+    "corrupted": _brief("tokens", "corrupted", replicas=3, config={"compare_every": 1}),
+    "resharded": _brief(
+        "shuffled",
+        "state average",
+        model="buffers frozen",
+        optimizer="fused",
+        layout="fsdp",
+        max_norm=0.5,
+        samples=FEW,
+        epochs=3,
+        edits=({"layout": "single", "replicas": 3}, {"layout": "fsdp", "replicas": 1}),
+    ),
+    "two_dimensions": _brief(
+        "subset",
+        "average",
+        replicas=1,
+        layout="hsdp",
+        max_norm=0.5,
+        edits=({"layout": "fsdp_tp", "accumulation": 4},),
+    ),
+    "remixed": _brief(
+        "mixture",
+        "none",
+        edits=({"first_weight": 0.2, "replicas": 1}, {"first_weight": 0.5}),
+    ),
+    "more_replicas": _brief("bookmarked", "none", config={"streams": 4}, edits=({"replicas": 3},)),
+    "thawed": _brief(
+        "private",
+        "state",
+        model="frozen",
+        schedule="function",
+        edits=({"model": "mlp", "habit": "state new_object", "max_norm": 0.1},),
     ),
 }

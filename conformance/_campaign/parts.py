@@ -21,7 +21,12 @@ EXPERT_BELOW: Final = 4  # a microbatch that begins with such a token uses the e
 RATE: Final = 0.01
 MOST_STEPS: Final = 100
 HEAD_STEPS: Final = 4  # in which a job with named losses trains only its head
-BUFFER_RULES: Final = {"*.counts": "sum", "*.level": "mean", "*.bias": "constant", "*.last": "local"}
+BUFFER_RULES: Final = {
+    **dict.fromkeys(("*.counts", "*.rows"), "sum"),
+    "*.level": "mean",
+    "*.bias": "constant",
+    "*.last": "local",
+}
 
 
 def tokens(recipe: Recipe) -> Tensor:
@@ -118,6 +123,7 @@ class Router(nn.Module):
     and adds a bias that a hook derives from the counts."""
 
     counts: Tensor
+    rows: Tensor
     level: Tensor
     bias: Tensor
     last: Tensor
@@ -128,11 +134,13 @@ class Router(nn.Module):
         for name in ("counts", "level", "bias", "last"):
             is_listed = name != "last" and not (unlisted and name == "level")
             self.register_buffer(name, torch.zeros(2 * WIDTH), persistent=is_listed)
+        self.register_buffer("rows", torch.zeros((), dtype=torch.int64))
 
     def forward(self, hidden: Tensor) -> Tensor:
         if self.training:
             self.last.copy_(hidden.detach().sigmoid().sum((0, 1)))
             self.counts += self.last
+            self.rows = self.rows + len(hidden)  # an integer, and a new tensor each time
             self.level += self.last.square()
         return hidden + self.bias
 
@@ -221,6 +229,28 @@ class UnusualRms(torch.optim.Optimizer):
                 param.sub_(rate * param.grad / (mean + 1e-6).sqrt())
 
 
+class Lookahead(torch.optim.Optimizer):
+    """SGD over the last two gradients, with slow weights. It keeps a list of tensors, replaces its tensors in
+    each step, and makes some only in its third."""
+
+    def __init__(self, params: Iterable[Tensor], lr: float) -> None:
+        super().__init__(params, {"lr": lr, "weight_decay": 0.0})
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> Any:
+        """Update each parameter that has a gradient."""
+        for group in self.param_groups:
+            for param in (param for param in group["params"] if param.grad is not None):
+                state = self.state[param]
+                state["step"] = state.get("step", 0) + 1
+                older = state["latest"][0] if "latest" in state else torch.zeros_like(param)
+                state["latest"] = [param.grad.clone(), older]
+                param.sub_(group["lr"] * (10 * param.grad + 5 * older))
+                if state["step"] % 3 == 0:
+                    state["slow"] = state.get("slow", param).lerp(param, 0.5)
+                    param.copy_(state["slow"])
+
+
 def scaler(recipe: Recipe, device: str) -> torch.amp.GradScaler | None:
     return torch.amp.GradScaler(device, init_scale=64.0, growth_interval=2) if recipe.has("scaler") else None
 
@@ -260,8 +290,12 @@ class Optimization:
         elif recipe.optimizer == "grouped":
             groups = [{"params": trained[:2], "weight_decay": 0.1}, {"params": trained[2:], "lr": rate / 2}]
             self.optimizers = [torch.optim.AdamW(groups, rate, eps=1e-6, amsgrad=True)]
-        elif recipe.optimizer in ("adamw", "masters"):
-            self.optimizers = [torch.optim.AdamW(trained, rate, eps=1e-6)]
+        elif recipe.optimizer in ("adamw", "masters", "fused"):
+            self.optimizers = [
+                torch.optim.AdamW(trained, rate, eps=1e-6, fused=recipe.optimizer == "fused" or None)
+            ]
+        elif recipe.optimizer == "lookahead":
+            self.optimizers = [Lookahead(trained, rate)]
         else:
             self.optimizers = [UnusualRms(trained, rate, recipe.optimizer)]
         self.groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
@@ -285,6 +319,11 @@ class Optimization:
         for scheduler in self.schedulers:
             scheduler.base_lrs = [each * ratio for each in scheduler.base_lrs]
             scheduler._last_lr = [each * ratio for each in scheduler._last_lr]
+
+    def thaw(self, param: Tensor) -> None:
+        """Go on as a script does that was edited to train its first parameter too."""
+        self.params.insert(0, param.requires_grad_())
+        self.groups[0]["params"].insert(0, param)
 
     def before_step(self) -> None:
         for param, master in zip(self.params, self.masters, strict=False):

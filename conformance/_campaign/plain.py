@@ -17,27 +17,32 @@ from .state import ScriptState
 
 
 class PlainLoop:
-    """Trains the microbatches that a job was seen to train, by the rules of the manual.
-
-    objects: all that belongs to the state beside the model and its optimizers, by the names that a crash test
-             gives them
-    """
+    """Trains the microbatches that a job was seen to train, by the rules of the manual."""
 
     def __init__(self, recipe: Recipe) -> None:
-        self._recipe = recipe
+        self._first = self._recipe = recipe
         self._inputs, self._targets = parts.samples(recipe)
         self.model = parts.build_model(recipe).to(parts.weight_type(recipe))
         self.optimization = parts.Optimization(recipe, self.model, parts.RATE)
         self._state = ScriptState(recipe, self.model, self.optimization)
         self._scaler = parts.scaler(recipe, "cpu")
         self._submission = 0
+
+    @property
+    def objects(self) -> dict[str, Any]:
+        """All that belongs to the state beside the model and its optimizers, by the crash test's names."""
         unnamed = (*self.optimization.schedulers[:1], self._scaler)
-        self.objects = self._state.objects | {type(one).__name__: one for one in unnamed if one is not None}
+        return self._state.objects | {type(one).__name__: one for one in unnamed if one is not None}
 
     def follow_edits(self, submission: int) -> None:
         """Make the changes that the script has in ``submission``. Call this before each step."""
         if self._recipe.has("new_rate") and submission and not self._submission:
             self.optimization.change_rate(parts.base_rate(self._recipe, submission))
+        before, self._recipe = self._recipe, self._first.at(submission)
+        if before.has("frozen") and not self._recipe.has("frozen"):
+            self.optimization.thaw(next(self.model.parameters()))
+        if self._recipe.has("new_object") and not before.has("new_object"):
+            self._state.add_object()
         self._submission = submission
 
     def train(self, number: int, step: ObservedStep, stepped: Callable[[Any], object]) -> None:

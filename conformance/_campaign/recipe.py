@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -22,15 +24,30 @@ MODELS: Final = (
     "frozen",
     "unused",
 )
-OPTIMIZERS: Final = ("adamw", "sgd", "grouped", "from_one", "from_gradient", "counting", "masters", "two")
+OPTIMIZERS: Final = (
+    *("adamw", "sgd", "grouped", "from_one", "from_gradient", "counting", "masters", "two"),
+    *("fused", "lookahead"),
+)
 # A DataLoader over map-style data has at most one of the samplers, and any of the other words. A stream too
 # may have ``workers``, and most data may be ``augmented``.
-SAMPLERS: Final = ("shuffled", "subset", "distributed", "weighted", "sampler", "carrying", "batches", "split")
+SAMPLERS: Final = (
+    *("shuffled", "generator", "subset", "distributed", "weighted", "reweighted"),  # of torch
+    *("sampler", "global", "private", "carrying", "batches", "split"),
+)
 MAP_DATA: Final = ("loader", *SAMPLERS, "workers", "mixture", "tokens", "damaged", "ramp", "repeated", "list")
 SHARDS: Final = ("sharded", "uneven", "restarting", "bookmarked", "old_shards")
-STREAMS: Final = ("iterable", "split_stream", "stateful_stream", "old_stream")
-DATA: Final = (*MAP_DATA, *SHARDS, *STREAMS, "drawn", "source", "bytes", "augmented")
-LAYOUTS: Final = ("single", "fsdp", "copies", "tp", "pp", "shrink", "shrink_tp")
+STREAMS: Final = (
+    *("iterable", "split_stream", "stateful_stream", "old_stream"),
+    *("global_stream", "private_stream"),
+)
+DATA: Final = (*MAP_DATA, *SHARDS, *STREAMS, "drawn", "source", "bytes", "augmented", "persistent")
+LAYOUTS: Final = {  # the ranks of a replica, and how many of them have samples of their own
+    "single": (1, 1),
+    **dict.fromkeys(("fsdp", "copies", "shrink"), (2, 2)),
+    **dict.fromkeys(("tp", "pp", "shrink_tp"), (2, 1)),
+    "hsdp": (4, 4),
+    "fsdp_tp": (4, 2),
+}
 CLUSTERS: Final = ("local", "gpu", "warm", "nodes", "spare", "etcd", "torchrun", "none")
 CHANGES: Final = (
     "unseeded",
@@ -56,6 +73,7 @@ HABITS: Final = (
         "cold",
     ),
     *(*EARLY_ENDS, *SIMPLE, *CHANGES, "edited_rate", "unsaved"),
+    *("apart", "small", "new_object", "sent_back", "corrupted"),
 )
 # Triton's interpreter must be chosen before torch is imported, so it needs the cluster ``warm``.
 INTERPRETED: Final = "ftar_interpreted"
@@ -63,7 +81,7 @@ CHOICES: Final = {
     "model": MODELS,
     "optimizer": OPTIMIZERS,
     "data": DATA,
-    "layout": LAYOUTS,
+    "layout": tuple(LAYOUTS),
     "cluster": CLUSTERS,
     "habit": HABITS,
     "schedule": ("constant", "function", "scheduler", "chained", "plateau", "one_cycle"),
@@ -76,7 +94,7 @@ SEVERAL_WORDS: Final = ("model", "data", "habit", "numerics")  # no two of these
 class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """One training job. ``parts.py``, ``data.py`` and ``state.py`` say what most of its words mean.
 
-    layout:   of a replica; all but ``single`` have two ranks
+    layout:   of a replica
     cluster:  ``local`` is a plain launch on CPUs, and ``gpu`` one on GPUs or mock GPUs. Only the campaign has
               the others (``tests/campaign/cluster.py``)
     habit:    ``swap`` evaluates with the averaged weights in ``job.pause()``, at length while a replica is
@@ -86,12 +104,14 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
               ``new_settings``, ``new_rate`` and ``new_batch`` are changed for the second submission, and
               ``edited_rate`` for one replica's restart. ``early_stop`` ends the job, and with ``break`` all
               replicas leave their loops. ``own_gradients`` hands its gradients to a ``Job``, and ``unsaved``
-              has state that a restart resets (``unsaved.py``)
+              has state that a restart resets (``unsaved.py``). ``small`` keeps the thresholds of ``sizes.py``
+              as they are shipped. ``sent_back`` and ``corrupted`` choose faults (``faults.py``)
     sums:     the all-reduce; ``ring`` stands for the default, which is FTAR on GPUs
     hasty:    its timeouts are short enough for a test to wait for them
     numerics: ``dropout``, autocast to ``bfloat16``, or ``noise`` in the last bits of every kernel's result.
               On GPUs, ``bfloat16`` is the weights' type
     steps:    its length, unless it has ``epochs``
+    edits:    the fields that are changed for the second submission, for the third, and so on
     """
 
     model: str = "mlp"
@@ -114,7 +134,9 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     steps: int = 14
     samples: int = MANY_SAMPLES
     epochs: int = 0
+    first_weight: float = 0.7  # of a mixture
     config: dict[str, Any] = {}
+    edits: tuple[dict[str, Any], ...] = ()
 
     def __post_init__(self) -> None:
         for name, choices in CHOICES.items():
@@ -130,13 +152,22 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
         assert all(any(word in CHOICES[field] for field in SEVERAL_WORDS) for word in words), words
         return any(word in words for field in SEVERAL_WORDS for word in self.words(field))
 
+    def at(self, submission: int) -> Recipe:
+        """Return the job as it is in ``submission``."""
+        changed = {name: value for edit in self.edits[:submission] for name, value in edit.items()}
+        return msgspec.structs.replace(self, **changed)
+
+    def without_workers(self) -> Recipe:
+        words = (word for word in self.words("data") if word not in ("workers", "persistent"))
+        return msgspec.structs.replace(self, data=" ".join(words))
+
     @property
     def ranks(self) -> int:
-        return 1 if self.layout == "single" else 2
+        return LAYOUTS[self.layout][0]
 
     @property
     def data_ranks(self) -> int:
-        return self.ranks if self.layout in ("fsdp", "copies", "shrink") else 1
+        return LAYOUTS[self.layout][1]
 
     @property
     def shrinks(self) -> bool:
@@ -154,6 +185,12 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
 
     def as_json(self) -> str:
         return msgspec.json.encode(self).decode()
+
+
+def present_submission() -> int:
+    """Return how often the crash test has submitted this process's job before."""
+    settings = os.environ.get("FTHSDP_CRASHTEST")
+    return int(msgspec.json.decode(Path(settings).read_bytes())["submission"]) if settings else 0
 
 
 class ObservedStep(NamedTuple):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, OrderedDict
+from collections.abc import Callable
 from typing import Any, Final
 
 import numpy as np
@@ -80,10 +82,54 @@ class Values:
             content["update"][name] = {"mean": update.metrics[name], "sum": update.sums[name]}
 
 
+class Apart:
+    """Makes an object of its own of each kind of value. In a dict that has them all, a change of one kind
+    would make the runtime record the others too. Each rests in one step of three, and not in the same."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._tensor = torch.zeros(3, device=device)
+        self._strided = torch.zeros(2, 3, device=device).t()
+        self._array = np.zeros((2, 2), np.float32)
+        self._list = [0]
+        self._values: dict[str, tuple[Any, Callable[[Any, int], Any]]] = {
+            "tensor": (self._tensor, lambda old, step: self._tensor.add_(step)),
+            "unversioned": (torch.zeros(3, device=device), _add_unnoticed),
+            "strided": (self._strided, lambda old, step: self._strided.add_(step).tril_()),
+            "new tensor": (torch.zeros(2, dtype=torch.bfloat16, device=device), lambda old, step: 1 - old),
+            "mask": (torch.tensor([True, False, False], device=device), lambda old, step: old.roll(1)),
+            "array": (self._array, lambda old, step: np.add(self._array, step, out=self._array)),
+            "new array": (np.arange(3), lambda old, step: old[::-1] + step),
+            "list": (self._list, lambda old, step: self._list.__iadd__([step] * (step % 8 == 0))),
+            "tuple": ((0, 0.5), lambda old, step: old[1:] + (old[0] + step,)),  # noqa: RUF005  fails for a list
+            "int": (0, lambda old, step: old + step),
+            "float": (math.inf, lambda old, step: min(old, 1 / step)),
+            "bool": (False, lambda old, step: not old),
+            "text": (None, lambda old, step: f"{old}{step}"[-6:]),
+        }
+        self.objects: dict[str, Any] = {name: {"only": first} for name, (first, _) in self._values.items()}
+        self.objects |= {"counter": Counter(), "queue": OrderedDict()}
+
+    def count(self, update: Any) -> None:
+        for number, (name, (_, change)) in enumerate(self._values.items()):
+            if (update.step + number) % 3:
+                self.objects[name]["only"] = change(self.objects[name]["only"], update.step)
+        self.objects["counter"][update.step % 3] += 1
+        queue = self.objects["queue"]
+        queue[-update.step] = sum(key * place for place, key in enumerate(queue))
+        if len(queue) > 2:
+            queue.popitem(last=False)
+
+
+def _add_unnoticed(tensor: torch.Tensor, step: int) -> torch.Tensor:
+    tensor.data.add_(step)  # this leaves its version as it is
+    return tensor
+
+
 class ScriptState:
     """Holds the ``objects`` for ``state=``, by the habits of ``recipe``.
 
     state:    every kind of object and value, among them all that the hook is told about each update
+    apart:    each kind of value as an object of its own
     average:  averaged weights, also for the habits that swap them in
     before:   a hook that changes the gradients and the optimizer's options
     """
@@ -96,7 +142,7 @@ class ScriptState:
         averaged = optimization.params if recipe.has("average", "swap", "brief_swap") else []
         self.average = {str(index): param.detach().clone() for index, param in enumerate(averaged)}
         self.objects: dict[str, Any] = {"average": self.average} if averaged else {}
-        self._counting: list[Progress | Values] = []
+        self._counting: list[Progress | Values | Apart] = []
         if optimization.masters:
             self.objects["masters"] = {str(index): each for index, each in enumerate(optimization.masters)}
         if recipe.has("state"):
@@ -104,6 +150,11 @@ class ScriptState:
             self._counting += [values, progress]
             teacher = nn.BatchNorm1d(2, device=device).requires_grad_(False)
             self.objects |= {"values": values.content, "progress": progress, "teacher": teacher}
+        if recipe.has("apart"):
+            self._counting.append(apart := Apart(device))
+            self.objects |= apart.objects
+        if recipe.has("new_object"):
+            self.add_object()
         if recipe.has("before"):
             self.objects["before"] = {"calls": 0, "norms": 0.0}
         if recipe.schedule == "plateau":
@@ -111,6 +162,11 @@ class ScriptState:
             self.objects["plateau"] = torch.optim.lr_scheduler.ReduceLROnPlateau(
                 first, factor=0.9, patience=3
             )
+
+    def add_object(self) -> None:
+        """Add an object whose name comes before all others."""
+        self._counting.append(progress := Progress())
+        self.objects["added"] = progress
 
     @property
     def has_before_hook(self) -> bool:

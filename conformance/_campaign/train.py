@@ -20,17 +20,16 @@ from torch.distributed import pipelining
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import parallel
 
-from ftruntime import memory
 from ftruntime.checkpoints.catalogue import recorded
 from ftruntime.train import Job, Trainer, job_size, local_device, replica_mesh
-from ftruntime.train.model import bucket_groups
-from ftruntime.train.state import _split_step
 
 from . import parts
-from .data import data_arguments, draw
+from .data import change_with_epoch, data_arguments
+from .draws import Draws, draw
 from .noise import NoisyKernels
-from .recipe import BATCH, EXPORTED, SHARDS, Recipe
+from .recipe import BATCH, EXPORTED, SHARDS, STREAMS, Recipe, present_submission
 from .shared import SharedValues
+from .sizes import lower_thresholds
 from .state import ScriptState
 from .unsaved import UnsavedHabits
 
@@ -38,7 +37,13 @@ EVALUATION_S: Final = 0.3
 LONG_EVALUATION_S: Final = 2.0  # at each step while a replica is away, so that it returns during one
 SWAP_STEPS: Final = (17, 36, 40)  # under ``faults.py``: in a recovery, at a notice, and during a save
 TIMEOUTS: Final = {"linger": 15.0}  # for a replica that was refused, and so never gets the last state
-MESHES: Final = {"tp": {"tp": 2}, "pp": {"pp": 2}, "shrink_tp": {"tp": -1}}
+MESHES: Final = {
+    "tp": {"tp": 2},
+    "pp": {"pp": 2},
+    "shrink_tp": {"tp": -1},
+    "hsdp": {"dp_replicate": 2, "dp_shard": 2},
+    "fsdp_tp": {"dp": 2, "tp": 2},
+}
 HASTY: Final = {"chunk": 2.0, "round": 8.0, "seal": 3.0, "close": 16.0, "lease": 12.0, "poll": 2.0}
 
 
@@ -73,6 +78,7 @@ class Script:
         self._state = ScriptState(recipe, self._model, self._optimization)
         # The plain loop cannot know these. A run with faults must have those of the baseline run.
         self._draws = {"latest": torch.zeros(4)}
+        self._drawn = Draws()
         self.arguments = self._arguments(submission)
 
     def _arguments(self, submission: int) -> dict[str, Any]:
@@ -105,7 +111,7 @@ class Script:
             "metrics": metrics + tuple(self._shared.arrived) * recipe.has("shares"),
             "losses": {"head": self._model.head, "all": self._model} if recipe.has("losses") else None,
             "scaler": parts.scaler(recipe, self._device.type),
-            "may_reset": ["self._unsaved"] * recipe.has("unsaved"),
+            "may_reset": ["self._unsaved"] * recipe.has("unsaved") + ["self._drawn"] * recipe.has("metrics"),
         }
 
     def _make_job(self) -> Any:
@@ -124,12 +130,12 @@ class Script:
         if layout == "single":
             return None
         mesh = replica_mesh(**MESHES.get(layout, {}))
-        if layout in ("fsdp", "shrink"):
-            fully_shard(self._model.up, mesh=mesh)
-            fully_shard(self._model, mesh=mesh)
-        elif layout in ("tp", "shrink_tp"):
+        if layout.endswith("tp"):
             plan = {"up": parallel.ColwiseParallel(), "down": parallel.RowwiseParallel()}
-            parallel.parallelize_module(self._model, mesh, plan)
+            parallel.parallelize_module(self._model, mesh["tp"], plan)
+        if layout in ("fsdp", "shrink", "hsdp", "fsdp_tp"):
+            for module in (self._model.up, self._model):
+                fully_shard(module, mesh=mesh["dp"] if layout == "fsdp_tp" else mesh)
         elif layout == "pp":
             rank = mesh.get_local_rank()
             self._model = self._model[3:] if rank else self._model[:3]
@@ -146,7 +152,8 @@ class Script:
             self._one_is_away = update.replicas < self._recipe.replicas
         if self._recipe.has("metrics"):
             logged = (update.metrics.get(name, 0.0) for name in ("draw", "drawn"))
-            self._draws["latest"].copy_(torch.tensor([draw(), *logged, update.damaged]))
+            self._drawn.note(numbers := draw(self._device), f"update {update.step}", update.step)
+            self._draws["latest"].copy_(torch.tensor([sum(numbers), *logged, update.damaged]))
         self._shared.receive(update)
         if self._recipe.has("early_stop") and update.step == self._recipe.steps - 3:
             self._job.stop()
@@ -166,6 +173,8 @@ class Script:
                     self._evaluate_with_average(LONG_EVALUATION_S if self._one_is_away else EVALUATION_S)
             if recipe.has("brief_swap") and step.number in SWAP_STEPS and step.first_attempt:
                 self._evaluate_with_average(EVALUATION_S)
+            if recipe.has("reweighted"):
+                change_with_epoch(self.arguments["data"], step.epoch)
             if recipe.has("shares"):
                 self._shared.send(job, step)
             if step.number and not step.warm_up:
@@ -174,7 +183,7 @@ class Script:
             gradients = job._body.gradients
             if getattr(gradients, "overlap", None) and gradients.step.buckets.work.withdraw:
                 early.append(len(gradients.step.overlap.early))
-        overlaps = any(early) or recipe.has("source", "bytes", "losses", "unused")
+        overlaps = any(early) or recipe.has("source", "bytes", "losses", "unused", "small")
         assert overlaps or len(early) < recipe.steps // 2, "no bucket has started early"
         if job.is_main:
             print(EXPORTED, flush=True)
@@ -208,7 +217,7 @@ class Script:
             step.record(loss.detach(), weight=parts.weight_of(targets))
         step.submit({name: param.grad for name, param in self._model.named_parameters()})
 
-    def _train_on(self, step: Any, inputs: Tensor, targets: Tensor, drawn: Any = 0.0) -> None:
+    def _train_on(self, step: Any, inputs: Tensor, targets: Tensor, drawn: Tensor | None = None) -> None:
         recipe = self._recipe
         if self._pipeline is not None:
             sums: list[Tensor] = []
@@ -223,8 +232,18 @@ class Script:
         for count, (name, (loss, weight)) in enumerate(losses.items(), 1):
             step.backward(loss, weight=weight, name=name or None, retain_graph=count < len(losses))
         if recipe.has("metrics"):
-            drawn = drawn.float().mean() if isinstance(drawn, Tensor) else drawn
-            step.log(**parts.metrics(logits, targets), draw=draw(), drawn=drawn)
+            numbers = draw(self._device)
+            if step.batch_samples and not step.warm_up:
+                self._note_draws(step.number, inputs.tolist(), numbers, drawn)
+            mean = 0.0 if drawn is None else drawn.float().mean()
+            step.log(**parts.metrics(logits, targets), draw=sum(numbers), drawn=mean)
+
+    def _note_draws(self, step: int, rows: list[Any], numbers: list[float], of_rows: Tensor | None) -> None:
+        self._drawn.note(numbers, f"the microbatch {rows}", step)
+        # The shards of a stream may rightly draw alike.
+        if of_rows is not None and not self._recipe.has(*SHARDS, *STREAMS, "drawn"):
+            for row, own in zip(rows, of_rows.tolist(), strict=True):
+                self._drawn.note(own, f"the sample {row}", step)
 
     def _evaluate_with_average(self, seconds: float) -> None:
         """Swap the averaged weights in and out, as diffusion scripts do."""
@@ -242,16 +261,14 @@ class Script:
 
 
 def main(recipe: Recipe) -> None:
-    # A real model has several buckets, maps its copies, and may have to split the optimizer's step.
-    vars(bucket_groups)["PLAIN_BYTES"] = 256
-    vars(memory)["MAPPED"] = 4096
-    vars(_split_step)["SMALL_BYTES"] = 0
+    if not recipe.has("small"):
+        lower_thresholds()
     if recipe.sums != "ring":
         os.environ["FTHSDP_SUMS"] = recipe.sums.partition("_")[0]
     if recipe.sums == "ftar_in_python":
         os.environ["FTHSDP_FTAR_LOOP"] = "python"
-    settings = os.environ.get("FTHSDP_CRASHTEST")
-    Script(recipe, msgspec.json.decode(Path(settings).read_bytes())["submission"] if settings else 0).train()
+    submission = present_submission()
+    Script(recipe.at(submission), submission).train()
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ class WholeJobs(Conformance):
 
     CAPABILITIES: ClassVar = {}
     cluster: ClassVar[str] = "gpu"
-    ranks: ClassVar[tuple[int, ...]] = (1, 2)
+    ranks: ClassVar[tuple[int, ...]] = (1, 2, 4)
     mock_gpu: ClassVar[str] = ""
 
     @classmethod

@@ -13,6 +13,7 @@ import torch
 from conformance._campaign import parts
 from conformance._campaign.plain import PlainLoop
 from conformance._campaign.recipe import ObservedStep, Recipe
+from conformance._campaign.samples import wrong_samples
 
 from .compare import Comparison
 from .findings import Aspect, Finding
@@ -29,7 +30,7 @@ _SEEDING: Final = threading.Lock()  # jobs are judged on several threads, and mo
 
 def compare_with_plain_loop(recipe: Recipe, history: History, tolerance: float) -> tuple[list[Finding], int]:
     """Return how the steps of ``history`` differ from the plain loop's, and how many have equal gradients."""
-    index_of = {digest: index for index, digest in enumerate(row_digests(parts.samples(recipe)[0]))}
+    index_of = _index_of(recipe)
     for step in history.steps:
         if not step.addends:  # a step of dummy batches has attempts too
             return [
@@ -61,9 +62,24 @@ def compare_with_plain_loop(recipe: Recipe, history: History, tolerance: float) 
     return findings, 0 if findings else len(comparison.held[Aspect.GRADIENTS])
 
 
+def compare_samples(recipe: Recipe, history: History) -> list[Finding]:
+    """Return how the samples of ``history``, which the plain loop has accepted, differ from its data's."""
+    index_of = _index_of(recipe)
+    steps = [
+        (step.submission, [row for batch in _observed(recipe, step, index_of).batches for row in batch])
+        for step in history.steps
+    ]
+    with _SEEDING, torch.random.fork_rng(devices=[]):
+        return [Finding(Aspect.SAMPLES, None, text) for text in wrong_samples(recipe, steps)]
+
+
+def _index_of(recipe: Recipe) -> dict[int, int]:
+    return {digest: index for index, digest in enumerate(row_digests(parts.samples(recipe)[0]))}
+
+
 def _observed(recipe: Recipe, step: Step, index_of: dict[int, int]) -> ObservedStep:
     batches = step.batches
-    if recipe.layout.endswith("tp"):  # both ranks record each microbatch
+    if recipe.at(step.submission).layout.endswith("tp"):  # both ranks record each microbatch
         copies = Counter(map(tuple, batches))
         batches = [list(batch) for batch, count in copies.items() for _ in range(-(-count // 2))]
     indices = [[index_of[digest] for digest in batch] for batch in batches]

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from conformance import _campaign
-from conformance._campaign.recipe import EARLY_ENDS, EXPORTED, MANY_SAMPLES, Recipe
+from conformance._campaign.recipe import EARLY_ENDS, EXPORTED, MANY_SAMPLES, SHARDS, Recipe
 from faultinject import vocabulary as v
 from ftruntime.protocol.errors import ConfigError
 
@@ -91,6 +91,8 @@ class Trial(CrashTest):
         verdict = super().judge_run(run)
         history = history_of(run.records)
         expected = [aspect for habit in self.recipe.words("habit") for aspect in EXPECTED.get(habit, ())]
+        if self.recipe.edits and run.submissions[1:]:  # only the plain loop knows what an edit changes
+            expected += [*PARTS.values(), Aspect.RATES, Aspect.SAMPLES, Aspect.AVERAGES]
         verdict.findings = [finding for finding in verdict.findings if finding.aspect not in expected]
         if self.recipe.has("edited_rate"):
             # If the edited replica is the first of a later submission, its rate is announced and applies.
@@ -101,12 +103,16 @@ class Trial(CrashTest):
             return verdict
         verdict.findings = self._miscounted(run, history)
         if not verdict.findings and self._is_repeatable(run):
-            from ._plain_loop import compare_with_plain_loop  # it imports torch
+            from ._plain_loop import compare_samples, compare_with_plain_loop  # it imports torch
 
             verdict.findings, equal = compare_with_plain_loop(
                 self.recipe, history, self.judge.tolerance(True)
             )
             self.report.reference += equal
+            # A stream that lags, or an order to skip, changes which samples come together.
+            is_in_order = self.recipe.batch == "constant" or self.recipe.has(*SHARDS) or not run.faults
+            if is_in_order and not (verdict.findings or run.has_skipped):
+                verdict.findings = compare_samples(self.recipe, history)
         verdict.findings += [] if why_unfinished(run) else self._bad_ending(run, len(history.steps))
         return verdict
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from conformance._campaign.faults import episodes
-from conformance._campaign.recipe import Recipe
+from conformance._campaign.recipe import Recipe, present_submission
 from conformance.broken import Broken, hold
 from conformance.checker import check
 from conformance.journals._refusal import Uncheckable
@@ -29,7 +29,7 @@ from . import _schedules
 from ._trial import Trial
 from .faults import Case, describe
 from .findings import Aspect, Finding
-from .judge import Verdict
+from .judge import FLIPS_STATE, Verdict
 from .log import TestFault
 from .report import Report
 from .run import Run
@@ -104,7 +104,7 @@ class _WholeJob(Trial):
         is_for_cpus = self.recipe.cluster != "gpu"
         hold(report.on_cpu == is_for_cpus, "the job runs on the devices under test", "it has not")
         # A step whose update is skipped has no gradients, and a kill may cut a record off.
-        steps = report.steps * (1 + report.cases)
+        steps = report.steps * (1 if self.recipe.has("corrupted") else 1 + report.cases)
         came = f"it was in {report.reference} of {steps} steps"
         hold(report.reference >= LEAST_COMPARED * steps, "the job is compared with the plain loop", came)
         words = "; ".join(sorted(each.words for each in unmet))
@@ -113,16 +113,25 @@ class _WholeJob(Trial):
         hold(not self._idle, "each fault takes effect", f"in none of {TRIES} runs have these: {idle}")
 
 
+def _launch(recipe: Recipe, arguments: list[str]) -> int:
+    """Launch the replicas and ranks of the present submission. The shipped start would import torch anew."""
+    edited, end = recipe.at(present_submission()), arguments.index("--")
+    shape = ["--replicas", str(edited.replicas), "--ranks", str(edited.ranks)]
+    return run_with_forked_ranks("launch", [*arguments[:end], *shape, *arguments[end:]])
+
+
 def _other_failures(run: Run, folder: Path) -> list[Finding]:
     """A replica that fails an assertion is restarted, which may leave no other trace."""
     if (history := read_history(folder / "lives")) is None:
         return [Finding(Aspect.END, None, f"the launcher has left no record of failures in {folder}")]
     lost = {fault.target().replica for fault in run.faults if kind_of(fault) == "replica_lost_for_ever"}
+    outvoted = {fault.target().replica for fault in run.faults if isinstance(fault, FLIPS_STATE)}
     return [
         Finding(Aspect.END, failure.step, f"replica {failure.replica} fails by itself: {failure.reason}")
         for failure in history.failures
         if failure.code not in INJECTED and INJECTED_ERROR not in failure.reason
         if not (failure.replica in lost and failure.outcome == "given_up")
+        if failure.replica not in outvoted
     ][:1]
 
 
@@ -159,7 +168,7 @@ class WholeJobs:
     def check(self, name: str, jobs: Mapping[str, Recipe], seed: int, mock_gpu: str) -> None:
         """Run the job ``name``, and with it the other ``jobs`` that have not run. Raises Broken."""
         if (name, seed, mock_gpu) not in self._results:
-            longest_first = sorted(jobs.items(), key=lambda item: -item[1].ranks)
+            longest_first = sorted(jobs.items(), key=lambda item: -item[1].ranks * item[1].steps)
             new = {each: job for each, job in longest_first if (each, mock_gpu) not in self._has_run}
             self._run_together({name: jobs[name]} | new, seed, mock_gpu)
         if broken := self._results.pop((name, seed, mock_gpu)):
@@ -178,8 +187,8 @@ class WholeJobs:
                 raise
 
     def _run(self, name: str, recipe: Recipe, seed: int, mock_gpu: str) -> None:
-        launcher = partial(run_with_forked_ranks, "launch")  # the shipped start would import torch anew
-        with tempfile.TemporaryDirectory() as folder:
+        launcher = partial(_launch, recipe)
+        with tempfile.TemporaryDirectory(prefix=f"fthsdp-job-{name}-") as folder:
             with self._lock:
                 if self._is_stopping:
                     return
@@ -202,7 +211,8 @@ class WholeJobs:
                 self._totals["CPUs" if job.report.on_cpu else "mock GPUs" if mock_gpu else "GPUs"].add(
                     job.report
                 )
-        self._say(f"job {name}: {'FAILED' if broken else 'passed'}")
+        came = str(getattr(broken, "came", broken)).partition("\n")[0]  # its test may report minutes later
+        self._say(f"job {name}: FAILED: {came}" if broken else f"job {name}: passed")
 
     def summary(self) -> Iterator[str]:
         """Yield what the jobs that have passed were compared on, and the situations that they have met."""

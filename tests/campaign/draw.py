@@ -147,7 +147,9 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
         if plain or habit in SIMPLE
         else draw("model", MODELS, but=("unlisted", *NOT_LINEAR * (not is_even or "scaler" in habit)))
     )
-    optimizer = draw("optimizer", OPTIMIZERS, OPTIMIZERS[:2] * (split or habit in SIMPLE or cluster == "gpu"))
+    optimizer = draw(
+        "optimizer", OPTIMIZERS[:-2], OPTIMIZERS[:2] * (split or habit in SIMPLE or cluster == "gpu")
+    )
     usual = shrinks or cluster == "gpu"
     sums = "ring" if usual or replicas == 1 else draw("sums", SUMS)
     sums = INTERPRETED if cluster == "warm" else sums

@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from conformance._campaign.jobs import JOBS
 from conformance._campaign.recipe import CHOICES, Recipe
 from conformance.broken import Broken
 from faultinject._situations import Situation
@@ -15,12 +16,11 @@ from tests.campaign.draw import draw_recipes
 from tests.campaign.trial import DrawnTrial
 
 
-def test_every_choice_is_drawn_and_a_longer_campaign_begins_alike():
+def test_every_choice_is_drawn_or_in_the_suite_and_a_longer_campaign_begins_alike():
     recipes = draw_recipes(80, 0)
-    of_the_suite = {"augmented", "shares", "brief_swap", "new_batch", "unlisted"}  # they need its faults
+    of_the_suite = [job.at(submission) for job in JOBS.values() for submission in range(3)]
     for name, values in CHOICES.items():
-        drawn = {word for recipe in recipes for word in recipe.words(name)}
-        assert drawn == set(values) - of_the_suite
+        assert {word for recipe in (*recipes, *of_the_suite) for word in recipe.words(name)} == set(values)
     assert draw_recipes(5, 0) == recipes[:5] != draw_recipes(5, 1)
 
 
