@@ -1,0 +1,1 @@
+"""Measures which branches of the runtime the conformance suite executes under faults (CONTRIBUTING.md)."""
