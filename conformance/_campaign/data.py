@@ -260,6 +260,7 @@ def _map_style(recipe: Recipe) -> Any:
         "distributed": lambda: data.DistributedSampler(dataset, 1, 0, seed=5),
         "weighted": lambda: data.WeightedRandomSampler([1.0 + 2 * (n % 2) for n in range(size)], size),
         "reweighted": lambda: data.WeightedRandomSampler([1.0] * size, size),
+        "unreplaced": lambda: data.WeightedRandomSampler([1.0 + n for n in range(size)], size, False),
         "generator": lambda: data.RandomSampler(dataset, generator=torch.Generator().manual_seed(5)),
         "sampler": lambda: _OwnSampler(size),
         "global": lambda: _GlobalSampler(size),

@@ -215,8 +215,8 @@ JOBS: Final = {
         "generator augmented", "apart metrics", replicas=1, cluster="gpu", model="unused", max_norm=0.5
     ),
     "copies_on_gpus": _brief(
-        "loader",
-        "before",
+        "unreplaced",
+        "before second_pass",
         replicas=1,
         layout="copies",
         cluster="gpu",
@@ -224,9 +224,13 @@ JOBS: Final = {
         max_norm=0.5,
     ),
     "private_stream": _brief("private_stream augmented", "metrics small", optimizer="lookahead"),
-    "global_stream": _brief("global_stream workers persistent augmented", "metrics", model="frozen"),
+    "global_stream": _brief(
+        "global_stream workers persistent augmented", "metrics second_pass", model="frozen"
+    ),
     "stream_in_workers": _brief("stateful_stream workers augmented", "metrics", replicas=1, samples=FEW),
-    "slow_seek": _brief("old_stream", "none", samples=MANY_SAMPLES),
+    "slow_seek": _brief("old_stream", "none", samples=MANY_SAMPLES, config={"ftar": {"slots": 1}}),
+    "one_sided": _brief("loader", "state reads second_pass", model="unused", sums="ftar"),
+    "sharded_losses": _brief("iterable", "losses", replicas=1, layout="fsdp", model="unused", max_norm=0.5),
     "curriculum": _brief("reweighted augmented", "apart metrics sent_back", schedule="scheduler"),
     "corrupted": _brief("tokens", "corrupted", replicas=3, config={"compare_every": 1}),
     "resharded": _brief(

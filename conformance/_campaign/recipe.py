@@ -31,7 +31,7 @@ OPTIMIZERS: Final = (
 # A DataLoader over map-style data has at most one of the samplers, and any of the other words. A stream too
 # may have ``workers``, and most data may be ``augmented``.
 SAMPLERS: Final = (
-    *("shuffled", "generator", "subset", "distributed", "weighted", "reweighted"),  # of torch
+    *("shuffled", "generator", "subset", "distributed", "weighted", "reweighted", "unreplaced"),  # of torch
     *("sampler", "global", "private", "carrying", "batches", "split"),
 )
 MAP_DATA: Final = ("loader", *SAMPLERS, "workers", "mixture", "tokens", "damaged", "ramp", "repeated", "list")
@@ -73,7 +73,7 @@ HABITS: Final = (
         "cold",
     ),
     *(*EARLY_ENDS, *SIMPLE, *CHANGES, "edited_rate", "unsaved"),
-    *("apart", "small", "new_object", "sent_back", "corrupted"),
+    *("apart", "small", "new_object", "sent_back", "corrupted", "second_pass", "reads"),
 )
 # Triton's interpreter must be chosen before torch is imported, so it needs the cluster ``warm``.
 INTERPRETED: Final = "ftar_interpreted"
@@ -105,7 +105,8 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
               ``edited_rate`` for one replica's restart. ``early_stop`` ends the job, and with ``break`` all
               replicas leave their loops. ``own_gradients`` hands its gradients to a ``Job``, and ``unsaved``
               has state that a restart resets (``unsaved.py``). ``small`` keeps the thresholds of ``sizes.py``
-              as they are shipped. ``sent_back`` and ``corrupted`` choose faults (``faults.py``)
+              as they are shipped. ``sent_back`` and ``corrupted`` choose faults (``faults.py``).
+              ``second_pass`` sometimes runs backward twice, and ``reads`` fetches states by one-sided reads
     sums:     the all-reduce; ``ring`` stands for the default, which is FTAR on GPUs
     hasty:    its timeouts are short enough for a test to wait for them
     numerics: ``dropout``, autocast to ``bfloat16``, or ``noise`` in the last bits of every kernel's result.

@@ -20,7 +20,7 @@ from .recipe import BATCH, SAMPLERS, SHARDS, Recipe
 Rows = Sequence[int]  # the indices of the samples of a step
 SHUFFLED: Final = ("shuffled", "generator", "distributed", "sampler", "global", "batches", "global_stream")
 # Their order is the runtime's choice, or follows from its seeds.
-UNFORESEEN: Final = (*SHUFFLED, "subset", "split", "split_stream")
+UNFORESEEN: Final = (*SHUFFLED, "unreplaced", "subset", "split", "split_stream")
 UNCHECKED: Final = ("drawn", "source", "bytes", "old_stream", "old_shards")
 MIXED_WITHIN: Final = 2  # samples by which a dataset may be ahead of its weight
 

@@ -229,8 +229,11 @@ class Script:
         if self._unsaved is not None:
             logits = self._unsaved(logits, step.number)
         losses = parts.losses(recipe, 0 if step.warm_up else step.number, logits, targets)
-        for count, (name, (loss, weight)) in enumerate(losses.items(), 1):
-            step.backward(loss, weight=weight, name=name or None, retain_graph=count < len(losses))
+        # A second pass changes gradients whose all-reduce has begun, so the Trainer must withdraw them.
+        passes = 2 if recipe.has("second_pass") and step.number % 4 == 3 else 1
+        for count, (name, (loss, weight)) in enumerate([*losses.items()] * passes, 1):
+            keeps = count < passes * len(losses)
+            step.backward(loss, weight=weight / passes, name=name or None, retain_graph=keeps)
         if recipe.has("metrics"):
             numbers = draw(self._device)
             if step.batch_samples and not step.warm_up:
@@ -267,6 +270,8 @@ def main(recipe: Recipe) -> None:
         os.environ["FTHSDP_SUMS"] = recipe.sums.partition("_")[0]
     if recipe.sums == "ftar_in_python":
         os.environ["FTHSDP_FTAR_LOOP"] = "python"
+    if recipe.has("reads"):
+        os.environ["FTHSDP_FTAR_READS"] = "1"
     submission = present_submission()
     Script(recipe.at(submission), submission).train()
 
