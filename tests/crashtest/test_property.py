@@ -133,11 +133,11 @@ def test_the_sound_script_passes_a_schedule(crashtest, mock_gpu):
 def test_a_script_that_cannot_start_is_started_once_and_fails_with_its_error(
     crashtest, tmp_path, monkeypatch
 ):
-    script = f"import fthsdp\nprint('it starts', flush=True)\nopen('{tmp_path}/train.log', 'a')"
+    script = "import fthsdp\nprint('it starts', flush=True)\nopen('data.bin')"
     (tmp_path / "train.py").write_text(script)
     monkeypatch.chdir(tmp_path)
     test = runpy.run_path(str(EXAMPLE / "test_faults.py"))["test_training_keeps_the_guarantees"]
-    with pytest.raises(ConfigError, match=r"train\.log.*relative path") as failure:
+    with pytest.raises(ConfigError, match=r"FileNotFoundError.*data\.bin") as failure:
         test(crashtest, "")
     folder = Path(re.search(r"output: (.*)\)", str(failure.value))[1]).parents[1]
     (output,) = folder.glob("*/output.txt")
