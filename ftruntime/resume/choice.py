@@ -153,6 +153,10 @@ def _alone(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     replaced = {job.note.replaces for job in jobs}
     jobs = [job for job in jobs if job.note.process and job.id not in replaced]
     restarted = [job for job in jobs if restarts(here.attempts, job.note.attempts)]
+    # A process that has continued a later Trainer's job has left the notes of the earlier ones as they were.
+    processes = {job.note.process for job in restarted}
+    elsewhere = [job for job in jobs if job.note.attempts.keys().isdisjoint(here.attempts)]
+    restarted += [job for job in elsewhere if job.note.process in processes and job.note.loop == "followed"]
     found = _among(start, restarted, jobs, restarted)
     if found.action is not Action.BEGIN or found.replaced or not here.process:
         return found
@@ -223,6 +227,8 @@ def _among(
         changed, is_last = changes[job.id], _age(job) >= max(map(_age, peers), default=0.0)
         if job.id in start.taken:
             return False
+        if Change.SEED in changed and any(one.saved and not _changes(own, one) for one in jobs):
+            return False  # its seed is that of another trial
         if changed & ~Change.WEIGHTS and not (is_last or case(job).is_given):
             if job.note.left or Change.SETTINGS in changed:  # the command has gone on to other jobs
                 return False

@@ -114,7 +114,7 @@ def test_an_edit_of_the_end_changes_no_other_number(edited, is_end):
 
 @pytest.mark.slow
 def test_no_story_breaks_a_promise():
-    counts, findings = search(stand_in, range(60))
+    counts, findings = search(stand_in, [*range(60), 139, 6164])
     assert not findings and min(counts["continued"], counts["refusals"], counts["named"]) > 5
 
 
@@ -127,7 +127,7 @@ PLANTED = {
     ),
     "a finished job is exported": (lambda case: case.folder and not case.trains, CONTINUE, 0),
     "a new pod begins anew": (lambda case: not (case.folder or case.is_restart), BEGIN, 6),
-    "a date begins anew": (lambda case: not case.folder and Change.COMMAND in case.changes, BEGIN, 139),
+    "a date begins anew": (lambda case: not case.folder and Change.COMMAND in case.changes, BEGIN, 179),
     "no step is repeated": (lambda case: rule(case) is TEST, CONTINUE, 70),
 }
 

@@ -119,9 +119,8 @@ class Story:
             arguments += ["--run-name", f"exp-{self.clock}"] * self.is_dated
             folder = f"run-{number}" if self.shape == "sweep" and self.way.endswith("named") else "run"
             variables = slurm | {"VARIABLE": str(first.experiment.variable)}
-            process = Process(
-                self.way, arguments, variables, [one for _, one in group], folder, how == "new pod"
-            )
+            has_new_disk = how == "new pod" and number == trials[0][0]
+            process = Process(self.way, arguments, variables, [one for _, one in group], folder, has_new_disk)
             for trial, outcome in zip(process.trials, self.site.run(process), strict=False):
                 self.log.append(f"  {folder} {trial} -> {outcome}")
                 self.judge(trial, outcome, folder, how)
