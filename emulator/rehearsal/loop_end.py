@@ -2,10 +2,10 @@
 
     the loop around the optimizer's step             how it ends
     -----------------------------------------------  ------------------------------------------
-    has a statement after it, or is over a range     by a jump (``_breaks.py``)
+    is a ``for`` or a ``while`` of the script        by a jump (``_breaks.py``)
     is over a DataLoader                             the loader ends
     is that of fthsdp's or Hugging Face's Trainer    that Trainer ends it
-    any other                                        the process ends, and the answer says so
+    has no way out, as a comprehension               the process ends, and the answer says so
 
 The iteration in progress is completed first, as if its last statement were ``break``.
 """

@@ -16,6 +16,11 @@ LOOPS = [
     "while True:\n    step()\n    if len(seen) > 99:\n        break\n    BREAK",
     "while len(seen) < 99:\n    step()\n    BREAK",
     "for i in iter(int, 1):\n    step()\n    BREAK",
+    "bar = iter(int, 1)\nfor i in bar:\n    step()\n    BREAK",
+    "for i in itertools.count(1):\n    step()\n    BREAK",
+    "s = State\nfor e in iter(range(s.end)):\n    for i in s.rows:\n        step()\n        BREAK\n    BREAK",
+    "while State.end > len(seen):\n    step()\n    BREAK",
+    "done = False\nwhile not done:\n    step()\n    BREAK",
 ]
 AROUND = [
     "{}",
@@ -36,8 +41,10 @@ AFTER = [
     "return (\n    len(seen)\n)",
 ]
 PRELUDE = """
-import contextlib
+import contextlib, itertools
 seen = []
+class State:
+    end, rows = 99, [0, 1]
 def note(what):
     seen.append(getattr(what, "__name__", what))
 @contextlib.contextmanager
@@ -72,7 +79,8 @@ def outcome(file, source, jumps):
         exec(compile(file.read_text(), str(file), "exec"), names)
     finally:
         sys.settrace(before)
-    assert "range" not in names
+    assert not {"range", "iter", "len"} & {*names}
+    assert (names["itertools"], names["State"].end) == (itertools, 99)
     return names["seen"]
 
 
@@ -89,4 +97,23 @@ def test_a_jump_out_of_any_loop_does_what_a_break_does(tmp_path):
             if not str(error).startswith("the loop goes on"):
                 raise
             without_way.append((loop, after))
-    assert {("range" in loop, after) for loop, after in without_way} == {(False, "")}
+    assert {*without_way} == {(LOOPS[-1], "")}
+
+
+def test_a_last_loop_inside_an_endless_one_is_left_by_its_return(tmp_path):
+    source = f"""{PRELUDE}
+def train(rows):
+    while True:
+        for i in rows:
+            step()
+            if len(seen) > 99:
+                return "done"
+note(train([0, 1]))
+"""
+    assert outcome(tmp_path / "endless.py", source, jumps=True) == ["step"] * 3 + ["done"]
+
+
+def test_a_loop_on_one_line_ends_too(tmp_path):
+    for number, (after, noted) in enumerate((("", []), ("note('after')", ["after"]))):
+        source = f"{PRELUDE}\ndef train():\n    for i in range(9): step()\n    {after}\ntrain()\n"
+        assert outcome(tmp_path / f"line{number}.py", source, jumps=True) == ["step"] * 3 + noted
