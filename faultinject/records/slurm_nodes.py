@@ -30,6 +30,7 @@ SEAM_SECONDS = 60.0  # A node that is out again this soon has not been back.
 
 _FAILED = r"(?:DOWN|DRAIN|DRNG|FAIL|INVAL)"
 FAILED_STATE = re.compile(rf"{_FAILED}[A-Z]*\W?")
+_FAILED_FLAG = re.compile(rf"\+{_FAILED}")
 # Slurm also records nodes that are powered down, reserved, rebooted on request, or not installed yet.
 _HEALTHY = re.compile(r"IDLE|ALLOC|MIX|COMP|RES|PL[AN]|POW|CLOUD|EXT|FUT|MAINT|BOOT|REBOOT|CANC|BLOCK")
 _LINES = tuple(
@@ -88,7 +89,9 @@ def event_rows(rows: Sequence[Row]) -> Iterator[Row]:
             raise ScheduleError(
                 f"line {row.line}: the name {shown(row.host)} is cut off; run {EVENTS_COMMAND}"
             )
-        has_failed = row.host and not any(_HEALTHY.match(state) for state in row.states)
+        # A flag may follow the state, as in IDLE+DRAIN.
+        is_healthy = any(_HEALTHY.match(state) and not _FAILED_FLAG.search(state) for state in row.states)
+        has_failed = row.host and not is_healthy
         yield row._replace(cause=row.cause if has_failed else "", states=(OUT,))
 
 

@@ -82,6 +82,7 @@ FORMS = {
     "sacctmgr -P": EVENTS,
     "sacctmgr -p": EVENTS.replace("\n", "|\n"),
     "sacctmgr": aligned(EVENTS),
+    "states with flags": EVENTS.replace("DRNG", "MIXED+DRAIN").replace("DRAIN*", "IDLE+DRAIN"),
     "old sacctmgr": EVENTS.replace("NodeName|TimeStart|TimeEnd", "Node Name|Time Start|Time End"),
 }
 
