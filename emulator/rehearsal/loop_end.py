@@ -90,6 +90,8 @@ class LoopEnd:
             return Blame.OTHER_RANK
         if is_mocks or (isinstance(error, AttributeError) and error.obj is None):
             return Blame.SHORT_RUN
+        if isinstance(error, RuntimeError | TypeError) and "cuda:" in str(error):
+            return Blame.PROGRAM  # no number of steps moves a tensor to another device
         is_certain = isinstance(error, RuntimeError | AttributeError | ImportError)
         return Blame.PROGRAM if is_certain and not self._has_shortened else Blame.SHORT_RUN
 

@@ -181,7 +181,10 @@ def _judge_gpus(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, t
         verdict = f"DOES NOT FIT: it needs {taken}, {_contents(most, spare_bytes)}; {_larger_gpus(most)}"
         return Fit(False, min(spare_bytes, 0) or None, verdict, tuple(caveats))
     if failed:
-        return Fit(None, None, f"NOT KNOWN whether it fits: the program failed, and took {taken} until then")
+        verdict = f"NOT KNOWN whether it fits: the program failed, and took {taken} until then"
+        if any(usage.crashed and usage.covered for usage in usages):
+            verdict += "; if the code after the loop needs the steps that were cut, leave --steps out"
+        return Fit(None, None, verdict)
     if not trained:
         caveats.append(Caveat("coverage", "no optimizer has stepped twice, and training may need more"))
     if errors := max(usage.memory_errors for usage in usages):

@@ -458,7 +458,8 @@ def case_a_leak_does_not_fit_and_growth_that_stops_does():
 def case_the_code_after_a_shortened_loop_runs():
     ranged = "def train():\n for epoch in range(99):\n  for _ in range(10**6):\n   step()\ntrain()\n"
     loaded = "def train():\n for _ in torch.utils.data.DataLoader(range(10**6)):\n  step()\ntrain()\n"
-    for loop in (ranged, loaded):
+    counted = "def train(n=0):\n while n < 10**6:\n  step(); n += 1\ntrain()\n"
+    for loop in (ranged, loaded, counted):
         export = answer_for(f"{loop}gib(30)", "--steps 3", status=1)
         assert export["fits"] is False and export["memory"]["allocated_bytes"] >> 30 == 30
     endless = "for _ in torch.utils.data.DataLoader(range(10**9)): pass\ngib(5)"
@@ -467,6 +468,9 @@ def case_the_code_after_a_shortened_loop_runs():
     (covered,) = answer_for(f"{ranged}torch.load('best.pt')", "--steps 3")["caveats"]
     assert re.search("or the code after the loop, which .* FileNotFoundError", covered)
     assert "same device" in answer_for(f"{ranged}layer(torch.ones(1, 1024))", "--steps 3", 1)["problems"][0]
+    summary = answer_for(f"{ranged}torch.zeros(3).view(-1, 1000)", "--steps 3", 1)
+    assert "leave --steps out" in summary["answer"]
+    assert "numpy" in answer_for(f"{ranged}{endless}\ngib(1).numpy()", "--steps 3", 1)["problems"][0]
 
 
 def case_an_optimizer_that_only_a_checkpoints_load_has_stepped_is_not_tested():
