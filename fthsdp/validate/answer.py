@@ -484,7 +484,7 @@ def _with_seek(job: PlannedJob, stall: Check) -> Check:
         return stall
     remedy = "give the stream a state_dict"
     # Failures are spread over the job, so one in the last part of it is unlikely.
-    seconds = seek.seconds * (1 - UNLIKELY / (fatal_share(job) * planned_failures(job)))
+    seconds = seek.seconds * (1 - UNLIKELY / max(UNLIKELY, fatal_share(job) * planned_failures(job)))
     if seconds <= 0:
         warning = (
             f"a late failure would add a seek of {duration_text(seek.seconds)}, but is unlikely; {remedy}"

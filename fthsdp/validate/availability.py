@@ -11,7 +11,7 @@ from faultinject.spares import BREAK_HOSTS
 
 from ._commit import commit_share
 from .data_and_pauses import behind_share, evaluation_share, mean_seek, seek_share
-from .emulated import away_seconds, hang_share, mtbf_seconds
+from .emulated import away_seconds, fatal_share, hang_share, mtbf_seconds
 from .job import MONTH_HOURS, PlannedJob
 from .sizes import initial_weights_seconds, read_seconds
 from .survey import survey
@@ -103,7 +103,8 @@ def outages_in_plan(job: PlannedJob) -> float:
 
 def mean_outages(job: PlannedJob) -> float:
     """Return how often in the planned days a failure is expected to take the last copy of the newest step."""
-    by_chance = independent_outages(job, away_seconds(job) + mean_seek(job).seconds, behind_share(job))
+    down_s = away_seconds(job) + fatal_share(job) * mean_seek(job).seconds
+    by_chance = independent_outages(job, down_s, behind_share(job))
     found = survey(job)
     if not found.seconds:
         return by_chance

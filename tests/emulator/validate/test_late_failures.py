@@ -71,6 +71,15 @@ def test_only_a_long_and_likely_seek_fails_a_job(forecast, days, steps, verdict)
     assert "A failure at the end" in dict(decision(found, date.today()))
 
 
+def test_failures_that_restart_no_replica_cost_no_seek(forecast, tmp_path):
+    (tmp_path / "log.csv").write_text("time,host,cause\n2026-01-01,a,blip\n2026-01-05,b,blip\n")
+    (tmp_path / "job.yaml").write_text(
+        JOB.replace("mtbf: 2 days", "trace: log.csv, trace_causes: {blip: flap}")
+    )
+    found = forecast(SEEKS, "data.sharded=true")
+    assert SEEKING not in found.lost and found.go
+
+
 def test_of_two_replicas_one_has_no_backup_while_the_other_evaluates(forecast):
     found = forecast(*PAUSES)
     assert found.lost[EVALUATION] == approx(300 / 6300, rel=0.01)
