@@ -31,7 +31,7 @@ from .report import Blame
 
 LEAST_SECONDS: Final = 60.0  # for the code after the loop, which may also take as long as all before it
 LATE_BATCHES: Final = 3  # of each DataLoader that begins after the loop
-SPARE_STEPS: Final = 3  # an iteration may step one optimizer several times
+SPARE_STEPS: Final = 3  # an iteration may step one optimizer several times, and a second loop may follow
 _NEXT_BATCH: Final = _BaseDataLoaderIter.__next__
 _TORCH: Final = Path(torch.__file__).parent
 
@@ -58,13 +58,13 @@ class LoopEnd:
         """End the loops around the caller, whose optimizer has made ``surplus`` steps more than it should."""
         if self.is_managed:
             return
-        if surplus >= (SPARE_STEPS if self._breaks else 1):
-            self._give_up()
         self._end_loaders()
         for frame in _script_frames():
             if breaks := breaks_of(frame):
                 self._breaks[frame] = breaks
                 frame.f_trace = self._trace
+        if surplus >= (SPARE_STEPS if self._breaks else 1):
+            self._give_up()
         if self._breaks:
             sys.settrace(lambda *_: None)  # without one, Python calls no frame's own
 

@@ -459,7 +459,7 @@ def case_the_code_after_a_shortened_loop_runs():
     ranged = "def train():\n for epoch in range(99):\n  for _ in range(10**6):\n   step()\ntrain()\n"
     loaded = "def train():\n for _ in torch.utils.data.DataLoader(range(10**6)):\n  step()\ntrain()\n"
     counted = "def train(n=0):\n while n < 10**6:\n  step(); n += 1\ntrain()\n"
-    for loop in (ranged, loaded, counted):
+    for loop in (ranged, loaded, counted + "train()\n"):
         export = answer_for(f"{loop}gib(30)", "--steps 3", status=1)
         assert export["fits"] is False and export["memory"]["allocated_bytes"] >> 30 == 30
     endless = "for _ in torch.utils.data.DataLoader(range(10**9)): pass\ngib(5)"
