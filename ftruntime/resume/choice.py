@@ -150,9 +150,12 @@ def _changes(own: Description, job: StoredJob, is_restart: bool = False) -> Chan
 def _alone(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     """Find the job of a start without a launcher: one that it restarts, or one that was interrupted."""
     here = start.note
-    replaced = {job.note.replaces for job in jobs}
+    own = {job.id for job in jobs if restarts(here.attempts, job.note.attempts)}
+    # A job from which the user has gone on elsewhere may have been alive, or have waited for its requeue.
+    heirs = (job for job in jobs if job.note.replaces not in own or job.note.attempts.keys() & here.attempts)
+    replaced = {job.note.replaces for job in heirs}
     jobs = [job for job in jobs if job.note.process and job.id not in replaced]
-    restarted = [job for job in jobs if restarts(here.attempts, job.note.attempts)]
+    restarted = [job for job in jobs if job.id in own]
     # A process that has continued a later Trainer's job has left the notes of the earlier ones as they were.
     processes = {job.note.process for job in restarted}
     elsewhere = [job for job in jobs if job.note.attempts.keys().isdisjoint(here.attempts)]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Collection, Iterator
+import shlex
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -18,17 +19,28 @@ from .table import Change
 
 MOST_FILE_BYTES: Final = 1 << 20
 # Most other JSON files hold results or progress, which change while the experiment stays.
-SETTINGS_NAME: Final = re.compile(r"(?i)(\.(ya?ml|toml|gin|ini|cfg)|(conf|setting|param|arg)[^/]*\.json)$")
-_QUOTED_PATH: Final = re.compile(rb"""["']([\w./-]+\.(?:ya?ml|toml|gin|ini|cfg|json))["']""")
+SETTINGS_NAME: Final = re.compile(
+    r"(?i)(\.(ya?ml|toml|gin|ini|cfg)|(conf|configs?/|setting|param|arg|hyper|recipe)[^/]*\.json)$"
+)
+# These count as source if an argument names one.
+SETTINGS_FILES: Final = (".yaml", ".yml", ".toml", ".json", ".gin", ".ini", ".cfg", ".py")
+_QUOTED_PATH: Final = re.compile(
+    rb"""["']([\w./-]+\.(?:ya?ml|toml|gin|ini|cfg|json))["'](?!, *["'][wa][bt]?["']|\)\.write_)"""
+)
 _HYDRA_CONFIG: Final = re.compile(rb"""config_path=["']([\w./-]+)["'],\s*config_name=["']([\w/-]+)["']""")
 _OF_THE_HOST: Final = re.compile(
     r"^(NCCL|GLOO|CUDA|OMP|MKL|TRITON|PYTORCH|GROUP|ROLE)_|CACHE|^(PATH|PWD|USER)$"
 )
+# As in ``env_float("PENALTY")``, ``environ.setdefault("PENALTY", "0")`` and ``"PENALTY" in os.environ``.
+_HELPER_VARIABLE: Final = re.compile(rb"""(?<!set|del|put)env[\w.]*\(\s*["']([A-Z][A-Z\d_]+)["']""")
+_TESTED_VARIABLE: Final = re.compile(rb"""["'](\w+)["'] (?:not )?in (?:os\.)?environ""")
 _SET_VARIABLE: Final = re.compile(rb"""environ\[["'](\w+)["']]\s*=(?!=)""")
 _COMMENT: Final = re.compile(rb"""(?m)^[ \t]*(#.*)?\r?\n|[ \t]+#[^'"\n]*$""")
 _END_OPTION: Final = re.compile(
-    r"(?i)(.*\.|\W*)((max|num|n|total|train\w*?)[-_]?)*(steps?|epochs?|iter\w*|until)"
+    r"(?i)(.*\.|\W*)((max|num|n|total|train\w*?)[-_]?)*(steps?|epochs?|iter(s|ations?)?|until)"
 )
+_OF_EXPORT: Final = re.compile(r"(?i)(?<![a-z])(out|output|save|export|upload|push)(dir|file|path)?(?![a-z])")
+_NAMED_NUMBER: Final = re.compile(rb"""\b(\w+)["']?(?: *(?:: int )?[:=] *|, type=int, default=)(\d[\d_]*)""")
 
 
 def digest(content: bytes) -> str:
@@ -44,14 +56,20 @@ def variables_in(sources: Collection[bytes]) -> dict[str, str]:
     """Return digests of the environment variables that ``sources`` name, and do not set themselves."""
     texts = [text for text in sources if b"env" in text]
     read, assigned = (
-        {name.decode() for text in texts for name in pattern.findall(text)}
-        for pattern in (READ_VARIABLE, _SET_VARIABLE)
+        {name.decode() for text in texts for pattern in patterns for name in pattern.findall(text)}
+        for patterns in ((READ_VARIABLE, _HELPER_VARIABLE, _TESTED_VARIABLE), (_SET_VARIABLE,))
     )
     # A scratch folder or a tracker's id with the Slurm job's id in it is new in each job of a chain.
     job = os.environ.get("SLURM_JOB_ID", "")
     names = (name for name in read - assigned if not _OF_THE_HOST.search(name))
     lasting = (name for name in names if len(job) < 4 or job not in os.environ.get(name, ""))
     return {f"{VARIABLE} {name}": text for name, text in variable_digests(lasting)}
+
+
+def given_files(arguments: Sequence[str]) -> list[Path]:
+    """Return the files of settings that ``arguments`` name. argparse reads further ones from ``@FILE``."""
+    names = (word.rpartition("=")[2] for word in arguments)
+    return [Path(name.lstrip("@")) for name in names if name.endswith(SETTINGS_FILES) or name.startswith("@")]
 
 
 def named_settings(sources: Collection[bytes], home: Path) -> Iterator[Path]:
@@ -107,6 +125,27 @@ def raises_end(option: str, old: str, new: str, ends: Collection[int] = ()) -> b
     if not new.isdecimal() or (old.isdecimal() and int(old) >= int(new)):
         return False
     return int(new) in ends or bool(_END_OPTION.fullmatch(option))
+
+
+def may_mend_export(
+    found: Mapping[str, Change], options: Mapping[str, tuple[str, str]], arguments: Sequence[str]
+) -> bool:
+    """Whether the ``found`` differences and changed ``options`` are only edits, paths and what is named after
+    an export. ``arguments`` are the new ones."""
+    words = (word for word in shlex.join(arguments).split() if not word.endswith(SETTINGS_FILES))
+    paths = options_of(" ".join(word for word in words if re.search(r"/|\.[a-z]", word))).values()
+    names = [name for name, (_, new) in options.items() if new not in paths]
+    names += [name for name, kind in found.items() if kind is not Change.SOURCE and name != ARGUMENTS]
+    has_number = any(re.fullmatch(r"-?\.?\d[-.\de]*", new) for _, new in options.values())
+    return not has_number and Change.SETTINGS not in found.values() and all(map(_OF_EXPORT.search, names))
+
+
+def ends_in(texts: Collection[bytes], variables: Collection[str]) -> dict[str, str]:
+    """Return the numbers to which ``texts`` and the environment set names such as ``epochs``."""
+    pairs = (pair for text in texts for pair in _NAMED_NUMBER.findall(text))
+    found = {name.decode(): number.decode().replace("_", "") for name, number in pairs}
+    found |= {name: os.environ.get(name, "") for one in variables if (name := one.split()[-1])}
+    return {name: text for name, text in found.items() if text.isdecimal() and _END_OPTION.fullmatch(name)}
 
 
 def is_edit_of_end(text: bytes, old_digest: str, old: int, new: int) -> bool:

@@ -20,6 +20,7 @@ from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.durable import LOG
 
+from .alive import Sign
 from .begin_with import BeginWith
 from .choice import Start, choose, newest, restarts
 from .experiment import slurm_attempt
@@ -112,6 +113,12 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     choice = choose(start, jobs)
     if choice.action is Action.REFUSE:
         raise ConfigError(choice.message)
+    for job in choice.own if choice.action is Action.CONTINUE else ():
+        if job.note.process and _is_alive(Sign(checkpoints, job.id)):
+            raise ConfigError(
+                f"the job in {checkpoints} still runs without the launcher: to continue it, stop it first; "
+                "to begin anew, give other --checkpoints"
+            )
     if own_ids := {job.id for job in choice.own if job.note.host}:
         notes = job_notes(checkpoints)
         homes = [note for job_id, note in notes.items() if job_id in own_ids and note != start.note]
@@ -140,6 +147,13 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     elif given is not None and choice.checkpoint != str(given):
         inform(f"the job begins with {choice.checkpoint}, the newest intact checkpoint in {given}")
     return choice.checkpoint and str(location(choice.checkpoint).resolve())
+
+
+def _is_alive(sign: Sign) -> bool:
+    try:
+        return not sign.is_free()
+    finally:
+        sign.close(is_held=False)
 
 
 def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:

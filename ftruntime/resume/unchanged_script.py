@@ -1,15 +1,17 @@
 """Asks ``table.py`` whether a script under ``--resume`` may have the checkpoints that its folder records.
 
 Such a script says neither its seed nor its last step. So it has finished if its launch has succeeded, and
-trains on only if it raises an option such as ``--epochs``. The functions raise OSError and ConfigError.
+trains on only if it raises a number such as ``epochs``. The functions raise OSError and ConfigError.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shlex
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +19,7 @@ import msgspec
 
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.observe import say
-from ftruntime.protocol.description import Program, some
+from ftruntime.protocol.description import Program, differing, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import digested
 
@@ -28,6 +30,8 @@ from .experiment import (
     changed_options,
     digest,
     edits,
+    ends_in,
+    given_files,
     named_settings,
     raises_end,
     slurm_attempt,
@@ -50,12 +54,22 @@ class _Note(msgspec.Struct, frozen=True):
 
 
 def program_of(command: Sequence[str], files: Sequence[Path]) -> Program:
-    """Return the fingerprint of ``command``, whose own source ``files`` are known."""
+    """Return the fingerprint of ``command``, whose own source ``files`` are known. Its ``constants``
+    are the numbers that may be its end."""
     sources = _texts(files)
-    given = [Path(word.rpartition("=")[2]) for word in command[1:] if SETTINGS_NAME.search(word)]
-    settings = _texts([*given, *named_settings(sources.values(), Path(command[0]).parent)])
-    inputs = {name: digest(text) for name, text in (sources | settings).items()}
-    return Program(digested(shlex.join(command)), inputs=inputs | variables_in(sources.values()))
+    # The launcher does not see what the script writes, so a JSON file needs an option such as ``--config``.
+    options = {word: word if "=" in word else f"{before}={word}" for before, word in pairwise(command)}
+    words = [word for word, option in options.items() if not _is_result(option)]
+    named = named_settings(sources.values(), Path(command[0]).parent)
+    texts = sources | _texts([*given_files(words), *named])
+    variables = variables_in(sources.values())
+    inputs = {name: digest(text) for name, text in texts.items()} | variables
+    return Program(digested(shlex.join(command)), inputs=inputs, constants=ends_in(texts.values(), variables))
+
+
+def _is_result(option: str) -> bool:
+    is_json = option.startswith("-") and option.endswith(".json")
+    return is_json and not (SETTINGS_NAME.search(option) or re.match(r"-c=|[^=]*(conf|cfg)", option))
 
 
 def _texts(files: Sequence[Path]) -> dict[str, bytes]:
@@ -74,7 +88,9 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
         then = _Note(Program(digested(os.fsdecode((records / "command").read_bytes()))))
     then = then if then is not None and resumes else _Note(own)
     found, options = edits(own, then.program), changed_options(own.arguments, then.program.arguments)
-    is_longer = any(raises_end(name, *values) for name, values in options.items())
+    old, new = then.program.constants, own.constants
+    numbers = {name: (old[name], new[name]) for name in differing(old, new)}
+    is_longer = any(raises_end(name, *values) for name, values in (numbers | options).items())
     is_stage = bool(found) and any(not edits(own, stage) for stage in then.stages)
     case = Case(
         State.FINISHED if then.has_finished else State.INTERRUPTED,
@@ -82,7 +98,7 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
         "default" if is_default else "named",
         is_restart=restarts(slurm_attempt(), then.attempts),
         trains=is_longer and not is_stage,
-        extends=len(found) == len(options) == 1,
+        extends=len(found) == len(options) == 1 and not numbers,
         repeats=is_stage,
     )
     differs = f"this launch differs from the earlier one in {folder} in {some(list(found))}"
@@ -99,7 +115,9 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
         note = msgspec.structs.replace(then, is_idle=is_stage)
     else:
         stages = (*then.stages, then.program)[-MOST_STAGES:] if then.has_finished else then.stages
-        note = _Note(own, slurm_attempt(), stages=stages)
+        # A file that the experiment's first launch did not find is one of its outputs.
+        program = own if found or not then.program.inputs else then.program
+        note = _Note(program, slurm_attempt(), stages=stages)
     if note != then or not (records / NOTE).exists() or not resumes:
         write_note(records / NOTE, note)
     (records / "command").unlink(missing_ok=True)

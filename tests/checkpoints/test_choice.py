@@ -94,6 +94,7 @@ class Starts:
         self.change()
 
     def change(self, edit=("", ""), arguments=(), settings="penalty: 1", **variables):
+        self.patch.setattr("ftruntime.train.membership.written_files._markers", {})  # no job writes these
         Path("settings.yaml").write_text(settings)
         Path("train.py").write_text(SCRIPT.replace(*edit))
         self.patch.setattr(sys, "argv", ["train.py", *arguments])
@@ -235,6 +236,48 @@ def test_a_new_pod_with_another_seed_is_refused_only_if_that_may_be_chosen(start
     saved = save(*starts.alone(program=Program(seed=seeds[0]))[:2])
     with pytest.raises(ConfigError, match="the seed") if seeds == (1, 2) else nullcontext():
         assert Path(starts.alone(program=Program(seed=seeds[1]))[2]).resolve() == saved
+
+
+@pytest.mark.parametrize("argument", ["a.ini", "--config=a.cfg", "a.py", "@a.txt"])
+def test_an_edit_of_a_file_that_an_argument_names_is_another_experiment(starts, argument):
+    starts.change(arguments=[argument])
+    (file := Path(argument.split("=")[-1].lstrip("@"))).write_text("penalty = 0")
+    save(*starts.alone()[:2])
+    assert starts.alone()[2]
+    starts.change(arguments=[argument])
+    file.write_text("penalty = 2")
+    assert not starts.alone()[2]
+
+
+@pytest.mark.parametrize(
+    "reads", ['env_float("PENALTY")', '"PENALTY" in os.environ', 'os.environ.setdefault("PENALTY", "0")']
+)
+def test_a_variable_counts_however_the_script_reads_it(starts, reads):
+    starts.change(edit=("import os", f"import os; env_float = os.getenv; {reads}"))
+    save(*starts.alone(PENALTY=0)[:2])
+    assert starts.alone(PENALTY=0)[2] and not starts.alone(PENALTY=2)[2]
+
+
+def test_a_file_that_the_job_writes_while_it_trains_is_no_edit(starts):
+    starts.change(edit=("import os", 'import os; log = "metrics.yaml"'))
+    saved = save(*starts.alone()[:2])
+    for step in range(3):
+        Path("metrics.yaml").write_text(f"step: {step}")
+        assert Path(starts.alone()[2]).resolve() == saved
+
+
+def test_a_requeue_continues_its_job_although_the_user_has_gone_on_from_it_elsewhere(starts):
+    saved = save(*starts.slurm(0)[:2])
+    save(*starts.alone(WIDTH=8, FTHSDP_BEGIN_WITH=saved)[:2], step=8)
+    assert Path(starts.slurm(1)[2]).resolve() == saved
+
+
+def test_a_launch_does_not_take_a_job_that_still_runs_without_the_launcher(starts, monkeypatch):
+    saved = save(*starts.alone(FTHSDP_CHECKPOINTS="place")[:2])
+    with monkeypatch.context() as patch, pytest.raises(ConfigError, match=r"stop it first.*--checkpoints"):
+        patch.setattr("ftruntime.resume.alive.Sign.is_free", lambda sign: False)
+        starts.launch()
+    assert starts.launch()[2] == str(saved)
 
 
 def test_the_next_job_of_a_chain_may_have_its_id_in_a_variable(starts):

@@ -584,6 +584,44 @@ def test_a_launch_gets_another_experiments_checkpoint_only_in_a_named_folder_and
 
 
 @pytest.mark.parametrize(
+    ("words", "file", "edit", "has_finished", "is_refused"),
+    [
+        ("--config one.json", "one.json", "lr: 2", False, True),
+        ("one.json", "one.json", "lr: 2", False, True),
+        ("one.py", "one.py", "lr: 2", False, True),
+        ("--metrics one.json", "one.json", "lr: 2", False, False),
+        ("", "results.yaml", "lr: 2", False, False),
+        ("one.yaml", "one.yaml", "max_epochs: 30", True, False),
+        ("one.yaml", "one.yaml", "max_epochs: 10", True, True),
+        ("one.yaml", "one.yaml", "max_epochs: 20, eval_steps: 9", True, True),
+    ],
+)
+def test_an_edited_file_is_another_experiment_unless_it_is_an_output_or_raises_the_end(
+    tmp_path, monkeypatch, saved, words, file, edit, has_finished, is_refused
+):
+    def launch():
+        begin_launch("-r {file}", ["a.py", *words.split()], Path(), False, not has_finished)
+
+    monkeypatch.chdir(tmp_path)
+    Path("a.py").write_text("open('results.yaml', 'w')")
+    Path(file).write_text("max_epochs: 20, eval_steps: 5")
+    launch()
+    end_launch("-r {file}", Path(), has_finished)
+    Path(file).write_text(edit)
+    with pytest.raises(ConfigError, match=file) if is_refused else nullcontext():
+        launch()
+
+
+def test_a_file_that_the_first_launch_has_not_found_is_its_output(tmp_path, monkeypatch, capsys, saved):
+    monkeypatch.chdir(tmp_path)
+    Path("a.py").write_text("log = 'metrics.yaml'")
+    for step in range(3):
+        begin_launch("-r {file}", ["a.py"], Path(), False, True)
+        Path("metrics.yaml").write_text(f"step: {step}")
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
     ("resume", "own", "is_refused"),
     [
         ("--resume {file}", "--lr 1", True),

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from ftruntime.resume import table
-from ftruntime.resume.experiment import changed_options, digest, is_edit_of_end, raises_end
+from ftruntime.resume.experiment import changed_options, digest, is_edit_of_end, may_mend_export, raises_end
 from ftruntime.resume.table import Action, Case, Change, State, rule
 from tests.resume.starts import stand_in
 from tests.resume.starts.search import search
@@ -110,6 +110,24 @@ def test_an_option_raises_the_end_if_it_has_its_name_or_its_value(old, new, rais
 )
 def test_an_edit_of_the_end_changes_no_other_number(edited, is_end):
     assert is_edit_of_end(edited, digest(b"4, 4, 0.1"), 4, 8) == is_end
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "variable", "mends"),
+    [
+        ("--to a/m.pt", "--to b/m.pt", "", True),
+        ("--out missing", "--out there", "", True),
+        ("--push-to-hub", "", "", True),
+        ("", "", "OUTPUT_DIR", True),
+        ("", "", "DROPOUT", False),
+        ("--drop-out 0.1", "--drop-out 0.2", "", False),
+        ("--out a --loss l1", "--out b --loss l2", "", False),
+        ("--config one.json", "--config two.json", "", False),
+    ],
+)
+def test_a_mended_export_changes_only_paths_and_what_is_named_after_it(old, new, variable, mends):
+    found = {f"the variable {variable}" if variable else "the arguments": Change.COMMAND}
+    assert may_mend_export(found, changed_options(new, old), new.split()) == mends
 
 
 @pytest.mark.slow

@@ -136,6 +136,7 @@ class Restarts:
             process=process.name,
             number=len(process.taken),
         )
+        self._sources: dict[str, bytes] = {}
         self._choice = Choice(Action.BEGIN)
         self._jobs: list[StoredJob] = []
         self._begun = Begun()
@@ -147,7 +148,7 @@ class Restarts:
         here, request = self._note, self._request
         if not (saves or self._given or request):
             return self._choice
-        sources, _ = modules()
+        self._sources = sources = modules()[0]
         hints = variables_in(sources.values())
         if not hasattr(sys.modules["__main__"], "__file__"):  # as from standard input, which is gone
             code = repr(sys.orig_argv) if sys.argv[0] == "-c" else self._process.name
@@ -157,9 +158,10 @@ class Restarts:
                 OUTPUT_DIR: here.folder,
                 EXPORT: repr(request.export and (request.export, request.source)),
             }
-        files = _digests(sources | used_settings(sources))
-        self._note = here = replace(here, description=replace(here.description, hints=hints, files=files))
         notes = {place: job_notes(place) for place in self._places()}
+        near = [place for place, noted in notes.items() if any(map(self._is_near, noted.values()))]
+        files = _digests(sources | used_settings(sources, others=near))
+        self._note = here = replace(here, description=replace(here.description, hints=hints, files=files))
         add_earlier_starts(notes, here, self._agents, script_variables(sys.argv[:1]))
         resumes = request is not None and request.export is not None
         for place, noted in notes.items():
@@ -167,10 +169,7 @@ class Restarts:
                 noted |= {one: replace(note, folder=here.folder) for one, note in noted.items()}
             elif request is not None and (str(place.resolve()) == request.place or self._place):
                 add_earlier_saves(noted, request.source or request.output_dir)
-            is_near = (
-                one.shares(here, ARGUMENTS) or one.attempts.keys() & here.attempts for one in noted.values()
-            )
-            may_continue = resumes or self._given or any(is_near)
+            may_continue = resumes or self._given or any(map(self._is_near, noted.values()))
             # Only a framework's checkpoint leads to an earlier step.
             stored = stored_jobs(place, noted, old_milestones=resumes) if may_continue else []
             found = {job.id: job for job in stored}
@@ -209,8 +208,9 @@ class Restarts:
             job = StoredJob(job_id, place and self._own_place(), replace(self._note, key=key))
             if place and Path(job.place).name.startswith(DEFAULT_PREFIX) and not self._place:
                 os.makedirs(job.place, 0o700, exist_ok=True)
-        if job.place != place:
-            given_settings(location(job.place))  # so that the marks of its outputs go there
+        if job.place:  # so that the marks of its outputs go there
+            given_settings(location(job.place))
+            used_settings(self._sources, location(job.place))
         process, then, state = self._process, job.note, state_of(job)
         if (joined := choice.replaced or job).note.shares(self._note, ARGUMENTS):
             process.name = joined.note.process or process.name
@@ -285,6 +285,9 @@ class Restarts:
         if self._sign is not None:
             self._sign.close(self._is_recorded)
             self._sign = None
+
+    def _is_near(self, note: JobNote) -> bool:
+        return note.shares(self._note, ARGUMENTS) or bool(note.attempts.keys() & self._note.attempts)
 
     def _chosen(self, can_test: bool) -> Choice:
         """Choose, and keep the lock of the chosen job. Only the jobs that matter are asked if they live."""

@@ -6,14 +6,14 @@ from __future__ import annotations
 import contextlib
 import platform
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from ftruntime.resume.experiment import MOST_FILE_BYTES, digest, named_settings, variables_in
+from ftruntime.resume.experiment import MOST_FILE_BYTES, digest, given_files, named_settings, variables_in
 
 from .own_code import is_own_module
-from .written_files import SETTINGS_FILES, outputs_among, settings_read, was_written
+from .written_files import outputs_among, settings_read, was_written
 
 WRITTEN: Final = b"\0"  # stands for the content of a file that the script writes
 
@@ -37,9 +37,8 @@ def modules() -> tuple[dict[str, bytes], dict[str, str]]:
 
 def given_settings(checkpoints: Path | None) -> dict[str, bytes]:
     """Return the files of settings that the arguments name."""
-    named = (Path(word.rpartition("=")[2]) for word in sys.argv[1:])
-    paths = [path for path in named if path.suffix in SETTINGS_FILES]
-    outputs = outputs_among(paths, checkpoints / "starts" / "written") if paths and checkpoints else []
+    paths = given_files(sys.argv[1:])
+    outputs = _outputs(paths, checkpoints)
     found: dict[str, bytes] = {}
     last_named = {path.name: path for path in paths}
     for path in paths:
@@ -48,17 +47,26 @@ def given_settings(checkpoints: Path | None) -> dict[str, bytes]:
     return found
 
 
-def used_settings(sources: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return the files of settings that the process has read, or that its ``sources`` name."""
-    given = {Path(word.rpartition("=")[2]).absolute() for word in sys.argv[1:]}
+def used_settings(
+    sources: Mapping[str, bytes], own: Path | None = None, others: Collection[Path] = ()
+) -> dict[str, bytes]:
+    """Return the files of settings that the process has read, or that its ``sources`` name. A file is none
+    if a job has written it whose checkpoints lie in this job's ``own`` place, or in ``others``."""
+    given = {path.absolute() for path in given_files(sys.argv[1:])}
     paths = {*settings_read(), *named_settings(sources.values(), Path(sys.argv[0]).parent)} - given
+    for place in (own, *others):
+        paths -= {*_outputs(paths, place, marks=place is own)}
     texts = (_read(f"{path.parent.name}/{path.name}", path) for path in sorted(paths))
     return {name: text for found in texts for name, text in found.items() if text != WRITTEN}
 
 
-def inputs_of(sources: Mapping[str, bytes]) -> dict[str, str]:
+def _outputs(paths: Collection[Path], checkpoints: Path | None, marks: bool = True) -> list[Path]:
+    return outputs_among(paths, checkpoints / "starts" / "written", marks) if paths and checkpoints else []
+
+
+def inputs_of(sources: Mapping[str, bytes], checkpoints: Path | None = None) -> dict[str, str]:
     """Return ``Program.inputs``."""
-    files = {name: digest(text) for name, text in used_settings(sources).items()}
+    files = {name: digest(text) for name, text in used_settings(sources, checkpoints).items()}
     return files | variables_in(sources.values())
 
 

@@ -16,10 +16,8 @@ from typing import Any, Final
 
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.deadline import JOIN_S, within
-from ftruntime.resume.experiment import SETTINGS_NAME
+from ftruntime.resume.experiment import SETTINGS_FILES, SETTINGS_NAME
 
-# These count as source if an argument names one.
-SETTINGS_FILES: Final = (".yaml", ".yml", ".toml", ".json", ".gin")
 MOST_WRITTEN: Final = 4096
 _written: set[str] = set()
 _read: set[str] = set()
@@ -36,13 +34,15 @@ def settings_read() -> list[Path]:
     return [Path(path) for path in list(_read) if "-packages/" not in path and "/.cache/" not in path]
 
 
-def outputs_among(files: Collection[Path], markers: Path) -> list[Path]:
+def outputs_among(files: Collection[Path], markers: Path, marks: bool = True) -> list[Path]:
     """Return the ``files`` that an earlier process of the job has written while it trained. If this one
-    does so, it leaves a hash of the file's path in the folder ``markers``."""
+    does so and ``marks``, it leaves a hash of the file's path in the folder ``markers``."""
     marker_of = {path: markers / f"{zlib.crc32(bytes(path)):08x}" for path in files}
-    _markers.update({os.path.abspath(path): marker for path, marker in marker_of.items()})
+    _markers.update({os.path.abspath(path): marker for path, marker in marker_of.items() if marks})
+    if not (present := list(filter(os.path.exists, files))):
+        return []
     try:
-        return within(JOIN_S, lambda: [path for path in files if marker_of[path].exists()])
+        return within(JOIN_S, lambda: [path for path in present if marker_of[path].exists()])
     except OSError:
         return []
 
@@ -51,7 +51,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event == "os.rename" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)):
         with contextlib.suppress(OSError, TypeError):  # a descriptor is no path
             path = os.path.abspath(arguments[0 if event == "open" else 1])
-            is_input = path.endswith((".py", *SETTINGS_FILES)) or SETTINGS_NAME.search(path)
+            is_input = path.endswith(SETTINGS_FILES) or SETTINGS_NAME.search(path)
             if is_input and len(_written) < MOST_WRITTEN:
                 _written.add(path)
             if marker := _markers.pop(path, None):

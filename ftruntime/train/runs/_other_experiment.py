@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import shlex
 import sys
 from collections.abc import Callable
@@ -28,11 +27,10 @@ from ftruntime.protocol.description import CHOSEN_SEED, Program, some
 from ftruntime.protocol.ledger import exhausted
 from ftruntime.resume.choice import restarts
 from ftruntime.resume.experiment import (
-    SETTINGS_NAME,
     changed_options,
     edits,
     is_edit_of_end,
-    options_of,
+    may_mend_export,
     raises_end,
     slurm_attempt,
 )
@@ -112,11 +110,8 @@ class OtherExperiment(NamedTuple):
         is_stage = (
             self.case.is_restart and until < self.step and until in map(step_in, _ends(self.checkpoint))
         )
-        words = shlex.join(sys.argv[1:]).split()
-        paths = [word for word in words if re.search(r"/|\.[a-z]", word) and not SETTINGS_NAME.search(word)]
-        moves_output = all(new in options_of(" ".join(paths)).values() for _, new in options.values())
-        is_mended = "unexported" in request.me.folder_facts and moves_output
-        is_mended &= all(kind is Change.SOURCE or name == ARGUMENTS for name, kind in self.found.items())
+        is_mended = "unexported" in request.me.folder_facts
+        is_mended = is_mended and may_mend_export(self.found, options, sys.argv[1:])
         repeats = not trains and (self.case.repeats or is_stage or is_mended)
         return self._replace(case=self.case._replace(trains=trains, extends=extends, repeats=repeats))
 

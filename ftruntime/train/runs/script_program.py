@@ -110,7 +110,7 @@ class ScriptProgram:
             main=Path(main or "").name,
             variables=_variables(sources.values()),
             own_data=_is_own_code(maker),
-            inputs={} if me.position else inputs_of(sources),
+            inputs={} if me.position else inputs_of(sources, me.checkpoints),
         )
         # Quantised parameters have no elements that could be sampled.
         params = [param for param in trainee.content.param_names if type(local(param)) is Tensor]

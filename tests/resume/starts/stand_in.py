@@ -49,6 +49,7 @@ def patched():
         for name, value in {
             "ftruntime.train.membership.sources._imported": imported,
             "ftruntime.train.membership.sources.was_written": lambda path: False,
+            "ftruntime.train.membership.sources.outputs_among": lambda *arguments: [],
             "ftruntime.train.membership.sources.settings_read": list,
             "ftruntime.train.membership.restarts.say": len,
             "ftruntime.resume.first_checkpoint.say": len,
