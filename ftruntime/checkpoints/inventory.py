@@ -117,6 +117,7 @@ def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = (), jo
     try:
         if given or is_url(place) or place.exists():  # a volume that is not mounted must not get a folder
             probe(place)
+            here = here.after(job_note(place, job_id_of(folder)) or here)
             _move_home(folder, place, here)
             note_job(place, job_id_of(folder), here)
     except OSError as error:

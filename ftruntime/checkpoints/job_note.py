@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from ftruntime.protocol.description import LAYOUT, SYSTEM_SEED, Program, differing
 from ftruntime.protocol.proof import Result
@@ -26,6 +27,7 @@ OUTPUT_DIR: Final = "output_dir"
 EXPORT: Final = "resume_from_checkpoint"
 UNSTEADY: Final = "the schedule's repeatability"  # a setting if it has none, as when it reads the clock
 DAY_S: Final = 86_400
+MOST_STAGES: Final = 64  # of one job; a date in its arguments makes one of each requeue
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -101,7 +103,8 @@ class RecordedStep(msgspec.Struct, frozen=True, omit_defaults=True):
 class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     """Says how a job was last started. It is stored as ``job-ID.json`` beside the job's checkpoints.
 
-    A launcher fills ``host`` to ``variables``, with checksums for what may hold secrets. Other jobs have:
+    A launcher fills ``host`` to ``variables``, with checksums for what may hold secrets, and ``stages``, the
+    commands that have run the job before. Other jobs have:
 
     attempts:  for each Slurm job or torchrun agent that may restart the job, the attempt that last ran it
     process:   names the process that has made the job. One that continues it takes that name over
@@ -134,6 +137,12 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     parent: str = ""
     left: Literal["", "break", "error"] = ""
     replaces: str = ""
+    stages: tuple[str, ...] = ()
+
+    def after(self, former: JobNote) -> JobNote:
+        """Return this note of a launch that continues ``former``. A new pod may run any of its stages."""
+        stages = dict.fromkeys([*former.stages, *self.stages, former.command])
+        return replace(self, stages=tuple(one for one in stages if one != self.command)[-MOST_STAGES:])
 
     def has_variables_of(self, other: JobNote) -> bool:
         return not differing(dict(self.variables), dict(other.variables))

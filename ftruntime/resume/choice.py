@@ -387,6 +387,7 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     # A pod that is made anew has the same paths and the same command, on another host.
     at_path = [home.note for home in homes if home.note.folder == here.folder]
     alike = [note for note in at_path if note.command == here.command and note.has_variables_of(here)]
+    alike = alike or [note for note in at_path if here.command in note.stages and note.has_variables_of(here)]
     candidates = [with_linked(_launched_as(note, jobs)) for note in alike]
     remedy = "to continue, name one with --begin-with; to begin at step 0, give other --checkpoints"
     if not candidates and start.requeued:

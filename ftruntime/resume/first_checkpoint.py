@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import reduce
 from pathlib import Path
 from typing import Final
 
@@ -10,7 +11,7 @@ from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints._kept import keep_file, protect
 from ftruntime.checkpoints.catalogue import below
 from ftruntime.checkpoints.inventory import _remember_note, launched_jobs, note_launch, read_launch
-from ftruntime.checkpoints.job_note import StoredJob
+from ftruntime.checkpoints.job_note import JobNote, StoredJob
 from ftruntime.checkpoints.jobs import given_jobs, job_notes, note_job
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL
@@ -124,9 +125,11 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         homes = [note for job_id, note in notes.items() if job_id in own_ids and note != start.note]
         if homes:
             _remember_note(folder, homes[0], start.note)
+        here = reduce(JobNote.after, homes, start.note)
         for job_id, note in notes.items():  # also of launches that have stored no run
-            if note in homes and (job_id in own_ids or job_id not in other_ids):
-                note_job(checkpoints, job_id, start.note)
+            is_own = note in homes and (job_id in own_ids or job_id not in other_ids)
+            if note != here and (is_own or job_id == start.job_id):
+                note_job(checkpoints, job_id, here)
     base = location(choice.checkpoint).resolve()
     if choice.action is Action.BRANCH and base.parent.parent == checkpoints.resolve():
         try:

@@ -17,6 +17,7 @@ from typing import Final
 
 import msgspec
 
+from ftruntime.checkpoints.job_note import ARGUMENTS
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.observe import say
 from ftruntime.protocol.description import Program, differing, some
@@ -88,23 +89,24 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
         then = _Note(Program(digested(os.fsdecode((records / "command").read_bytes()))))
     then = then if then is not None and resumes else _Note(own)
     found, options = edits(own, then.program), changed_options(own.arguments, then.program.arguments)
-    old, new = then.program.constants, own.constants
-    numbers = {name: (old[name], new[name]) for name in differing(old, new)}
-    is_longer = any(raises_end(name, *values) for name, values in (numbers | options).items())
+    is_longer, is_restart = _is_longer(own, then.program), restarts(slurm_attempt(), then.attempts)
     is_stage = bool(found) and any(not edits(own, stage) for stage in then.stages)
+    # An unfinished stage does not undo the one before it, at whose end such a launch would export at once.
+    is_behind = bool(found and then.stages) and not (is_longer or _is_longer(own, then.stages[-1]))
+    has_finished = then.has_finished or (is_behind and not (is_restart and list(found) == [ARGUMENTS]))
     case = Case(
-        State.FINISHED if then.has_finished else State.INTERRUPTED,
+        State.FINISHED if has_finished else State.INTERRUPTED,
         changes_in(found),
         "default" if is_default else "named",
-        is_restart=restarts(slurm_attempt(), then.attempts),
+        is_restart=is_restart,
         trains=is_longer and not is_stage,
-        extends=len(found) == len(options) == 1 and not numbers,
+        extends=len(found) == len(options) == 1 and not differing(own.constants, then.program.constants),
         repeats=is_stage,
     )
     differs = f"this launch differs from the earlier one in {folder} in {some(list(found))}"
     if rule(case) is Action.REFUSE:
         by_hand = f"give another --folder, and add `{resumes}` to the script's arguments"
-        way = by_hand if then.has_finished and not is_longer else f"add --folder {folder}"
+        way = by_hand if has_finished and not is_longer else f"add --folder {folder}"
         raise ConfigError(
             f"{differs}, whose checkpoint it would get: to continue from that, {way}; to begin anew, give "
             "another --folder"
@@ -121,6 +123,13 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
     if note != then or not (records / NOTE).exists() or not resumes:
         write_note(records / NOTE, note)
     (records / "command").unlink(missing_ok=True)
+
+
+def _is_longer(own: Program, other: Program) -> bool:
+    old, new = other.constants, own.constants
+    numbers = {name: (old[name], new[name]) for name in differing(old, new)}
+    changed = numbers | changed_options(own.arguments, other.arguments)
+    return any(raises_end(name, *values) for name, values in changed.items())
 
 
 def note_finished(records: Path) -> None:

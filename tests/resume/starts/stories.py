@@ -76,7 +76,7 @@ class Story:
         self.breaks &= self.is_alone
         if self.shape != "one" and self.swept == "loss" and not (self.in_one_process or self.has_names):
             self.has_slurm = True  # or nothing tells such trials from one command that is run again
-        self.interrupted = {}  # by experiment and folder, the date of the command that has saved last
+        self.interrupted = {}  # by experiment and folder, the date of the last save, and its least step
         self.finished = {}  # by folder, the step at which its job has finished
         self.done = set()
         self.clock = 1_767_600_000
@@ -150,13 +150,13 @@ class Story:
             is_named |= self.way.endswith("named") and own in outcome.trained_by
             self.expect(is_named, f"it {'trains from' if trains else 'exports'} another experiment's state")
             self.counts["named"] += bool(others)
-        date = self.interrupted.get((own, place))
+        date, saved = self.interrupted.get((own, place), (None, 0))
         # A new submission with another date has another command.
         if date is not None and (not self.is_dated or (how == "requeue" and date == self.clock - 1000)):
-            self.expect(outcome.step, f"after a {how}, it begins anew beside its checkpoint")
+            self.expect(outcome.step >= saved, f"after a {how}, it begins anew beside its checkpoint")
             self.counts["continued"] += 1
         if trial.fate == "saves" and outcome.step < trial.until - 1:
-            self.interrupted[own, place] = self.clock
+            self.interrupted[own, place] = self.clock, outcome.step + 1
         elif trial.fate in ("finishes", "breaks"):
             self.interrupted.pop((own, place), None)
             self.done.add(own)
