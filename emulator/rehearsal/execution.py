@@ -418,6 +418,3 @@ class RehearsedExecution(Execution):
                 f"timeouts.round is {limit_s:g} s, and a step needs {step_s:.3g} s even at the peak rate of "
                 "the GPU: raise it, or no round will end in time"
             )
-
-
-vars(shards)["gathered"] = RehearsedExecution.gather_shares  # a ``Job`` asks before it has an execution
