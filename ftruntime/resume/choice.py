@@ -161,6 +161,11 @@ def _alone(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     elsewhere = [job for job in jobs if job.note.attempts.keys().isdisjoint(here.attempts)]
     restarted += [job for job in elsewhere if job.note.process in processes and job.note.loop == "followed"]
     found = _among(start, restarted, jobs, restarted)
+    if found.action is Action.REFUSE:  # this may be a trial that an earlier job of a chain has finished
+        same = [job for job in elsewhere if not _changes(here.description, job)]
+        same = [job for job in same if state_of(job) is State.FINISHED and job not in restarted]
+        if (other := _among(start, same, jobs, same)).action in (Action.TEST, Action.CONTINUE):
+            return other
     if found.action is not Action.BEGIN or found.replaced or not here.process:
         return found
     interrupted = [

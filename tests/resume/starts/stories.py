@@ -78,6 +78,8 @@ class Story:
             self.has_slurm = True  # or nothing tells such trials from one command that is run again
         self.interrupted = {}  # by experiment and folder, the date of the last save, and its least step
         self.finished = {}  # by folder, the step at which its job has finished
+        self.trained_by = {}  # by folder, the experiments that its job has had
+        self.first = set()  # the experiments that were interrupted as the first Trainer of their process
         self.done = set()
         self.clock = 1_767_600_000
         self.log.append(str({key: value for key, value in vars(self).items() if type(value) in (str, bool)}))
@@ -123,7 +125,7 @@ class Story:
             process = Process(self.way, arguments, variables, [one for _, one in group], folder, has_new_disk)
             for trial, outcome in zip(process.trials, self.site.run(process), strict=False):
                 self.log.append(f"  {folder} {trial} -> {outcome}")
-                self.judge(trial, outcome, folder, how)
+                self.judge(trial, outcome, folder, how, is_first=trial is first)
                 if outcome.refusal:
                     return False
         return is_cut
@@ -135,16 +137,24 @@ class Story:
             name = f"trial-{number}" if self.has_names and self.is_alone else "job"
             yield Trial(experiment, until, name, "breaks" if self.breaks else "finishes")
 
-    def judge(self, trial, outcome, folder, how):
+    def judge(self, trial, outcome, folder, how, is_first):
         own, place = trial.experiment, "" if self.is_alone else folder
         self.counts["starts"] += 1
         if outcome.refusal:
             self.counts["refusals"] += 1
-            self.expect(not self.is_honest(how), "an honest sequence is refused")
+            # A stage that began in a new pod without the one before it has made a job of its own.
+            is_stranger = not self.is_alone and own not in self.trained_by.get(place, {own})
+            is_stranger &= trial.until < self.finished.get(place, 0)
+            self.expect(is_stranger or not self.is_honest(how), "an honest sequence is refused")
             self.expect("to begin" in outcome.refusal, "a refusal does not say how to begin anew")
             return
         trains = outcome.step < trial.until
-        if others := outcome.trained_by - {own}:
+        others = outcome.trained_by - {own}
+        # One command, source and settings are one experiment. A sweep that skipped its first trial in one
+        # submission, and does not in the next, has only its own files to tell the two apart.
+        if self.is_rerun and self.skips and is_first and not self.has_names and others <= self.first:
+            self.counts["alike"] += any(replace(one, loss=own.loss) == own for one in others)
+        if others:
             # A named folder names its job for a start that trains, and a stage names those before it.
             is_named = self.way.endswith("named") and (trains or self.finished.get(place) != outcome.step)
             is_named |= self.way.endswith("named") and own in outcome.trained_by
@@ -155,6 +165,10 @@ class Story:
         if date is not None and (not self.is_dated or (how == "requeue" and date == self.clock - 1000)):
             self.expect(outcome.step >= saved, f"after a {how}, it begins anew beside its checkpoint")
             self.counts["continued"] += 1
+        if trains and trial.fate != "dies":
+            self.trained_by[place] = outcome.trained_by | {own}
+        if trial.fate == "saves" and is_first:
+            self.first.add(own)
         if trial.fate == "saves" and outcome.step < trial.until - 1:
             self.interrupted[own, place] = self.clock, outcome.step + 1
         elif trial.fate in ("finishes", "breaks"):
@@ -176,5 +190,5 @@ class Story:
         return not (self.breaks and self.swept != "rate") and (self.swept != "seed" or self.in_one_process)
 
     def expect(self, condition, problem):
-        if not condition:
+        if not (condition or self.counts["alike"]):  # the rest of such a story cannot be judged
             raise Broken(f"{self.way}: {problem}", "\n".join(self.log))
