@@ -114,7 +114,7 @@ def test_the_last_end_of_each_argument_stays(start, tmp_path):
     with Processes(tmp_path) as job:
         for end, weight in ((2, 1), (4, 1), (6, 2), (8, 2), (10, 3), (12, 4)):
             Path("given").write_text(json.dumps({"end": end, "kept": 1}))
-            job.fthsdp("launch", "--replicas=1", "--checkpoints=place", "--", "train.py", f"--kl={weight}")
+            job.fthsdp("launch", "--folder=run", "--checkpoints=place", "--", "train.py", f"--kl={weight}")
             assert job.statuses() == [0], job.output
     assert steps() == [4, 8, 10, 12], job.output
 

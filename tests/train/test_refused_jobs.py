@@ -103,9 +103,8 @@ def test_a_change_of_the_model_between_phases_is_refused_if_only_the_main_rank_m
     with Processes(tmp_path) as job:
         for condition, status in ("job.is_main", 1), ("True", 0):
             (tmp_path / "train.py").write_text(PHASES.format(condition=condition))
-            assert job.exit_status(job.fthsdp("launch", "--replicas=2", "--", "train.py")) == status, (
-                job.output
-            )
+            launcher = job.fthsdp("launch", "--replicas=2", "--folder=run", "--", "train.py")
+            assert job.exit_status(launcher) == status, job.output
             assert "changes bias only under job.is_main" in job.output
             assert (tmp_path / "phase-2.pt").exists() == (not status)
 
