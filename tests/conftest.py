@@ -8,6 +8,7 @@ import contextlib
 import gc
 import os
 import signal
+import sys
 import tempfile
 from pathlib import Path
 
@@ -82,6 +83,8 @@ def pytest_configure(config):
     asked = option.markexpr or option.keyword or config.getoption("lf", default=False)
     if not asked and _is_whole_suite(config):
         option.markexpr = "not slow and not gate"
+    # A worker of pytest-xdist has no file, so its jobs would count as code from standard input.
+    vars(sys.modules["__main__"]).setdefault("__file__", os.devnull)
     if config.getoption("record_cpu", default=False):
         config.pluginmanager.register(CpuRecorder())
     if all(

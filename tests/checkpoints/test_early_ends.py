@@ -105,7 +105,7 @@ def test_launches_and_pods_keep_the_end_from_which_other_settings_began(start, t
             if end == 8:
                 shutil.rmtree("run")
             Path("given").write_text(json.dumps({"end": end, "way": way, "max_norm": 1 + (end > 2)}))
-            job.fthsdp("launch", "--replicas=1", "--checkpoints=place", "--", "train.py")
+            job.fthsdp("launch", "--folder=run", "--checkpoints=place", "--", "train.py")
             assert job.statuses() == [0], job.output
     assert steps() == [2, 8, 10], job.output
 

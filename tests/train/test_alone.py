@@ -57,8 +57,6 @@ def start(tmp_path, monkeypatch):
     trained, and the last weights."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
-    # A worker of pytest-xdist has no file, like code from standard input.
-    monkeypatch.setattr(sys.modules["__main__"], "__file__", pytest.__file__, raising=False)
 
     def run(variables, *ends, argument="", save_every=2, stop=None):
         Path("train.py").write_text(PHASES)

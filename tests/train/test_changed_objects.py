@@ -55,7 +55,7 @@ def in_scratch_folder(tmp_path, monkeypatch):
 def launch(*arguments, status=0, **variables):
     Path("output.txt").unlink(missing_ok=True)
     with Processes(Path.cwd()) as job:
-        job.fthsdp("launch", "--replicas=1", "--", "train.py", *arguments, **variables)
+        job.fthsdp("launch", "--replicas=1", "--folder=run", "--", "train.py", *arguments, **variables)
         assert job.statuses() == [status] and job.output.count("starts /") == 1, job.output
     return job.output, json.loads(Path("result").read_text())
 

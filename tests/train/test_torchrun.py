@@ -24,7 +24,7 @@ from tests.train.scripts import loader, loss_of, network
 
 model = network()
 config = {"timeouts": {"start_grace": 300, "linger": 300}, "stragglers": "ignore"}
-job = Trainer(model, torch.optim.AdamW(model.parameters()), data=loader(), config=config)
+job = Trainer(model, torch.optim.AdamW(model.parameters()), data=loader(), batch="elastic", config=config)
 for step in job.steps(until=10):
     if (job.me.replica, job.me.position, job.me.life, step.number) == (1, 1, 0, 3):
         os.kill(os.getpid(), 9)

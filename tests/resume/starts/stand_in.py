@@ -59,8 +59,6 @@ def patched():
             "os.fsync": lambda descriptor: None,
         }.items():
             stack.enter_context(mock.patch(name, value))
-        # A worker of pytest-xdist has no file, like code from standard input.
-        stack.enter_context(mock.patch.object(sys.modules["__main__"], "__file__", "train.py", create=True))
         yield
 
 
