@@ -158,7 +158,8 @@ class StrikingDriver(PointedDriver):
                 frame.views[-1] = memoryview(spoilt)
         delay_s = self.network.delay_s(self.address, to, size) + transfer_s(size, factor)
         if delay_s or not self._delayed.empty:  # its round may be over by then, and its memory reused
-            frame.views = [memoryview(bytearray(view)) for view in frame.views]  # a lent one is writable
+            frame.views = [memoryview(bytes(view)) for view in frame.views]
+            frame.lent = False  # or the socket would read the copy's pages after they were freed
         # A payload lands in memory that the receiver has set aside for it once.
         is_doubled = len(frame.views) == 1 and self.network.duplicates(self.address, to)
         for each in (frame, frame.again()) if is_doubled else (frame,):
