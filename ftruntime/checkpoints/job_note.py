@@ -139,10 +139,15 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     replaces: str = ""
     stages: tuple[str, ...] = ()
 
+    @property
+    def stage(self) -> str:
+        """Names the command of a launch with its variables."""
+        return " ".join([self.command, *map("=".join, sorted(self.variables))])
+
     def after(self, former: JobNote) -> JobNote:
         """Return this note of a launch that continues ``former``. A new pod may run any of its stages."""
-        stages = dict.fromkeys([*former.stages, *self.stages, former.command])
-        return replace(self, stages=tuple(one for one in stages if one != self.command)[-MOST_STAGES:])
+        stages = dict.fromkeys([*former.stages, *self.stages, former.stage])
+        return replace(self, stages=tuple(one for one in stages if one != self.stage)[-MOST_STAGES:])
 
     def has_variables_of(self, other: JobNote) -> bool:
         return not differing(dict(self.variables), dict(other.variables))

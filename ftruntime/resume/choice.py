@@ -164,6 +164,7 @@ def _alone(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     if found.action is Action.REFUSE:  # this may be a trial that an earlier job of a chain has finished
         same = [job for job in elsewhere if not _changes(here.description, job)]
         same = [job for job in same if state_of(job) is State.FINISHED and job not in restarted]
+        same = sorted(same, key=_age)[-1:]  # earlier submissions have finished it too
         if (other := _among(start, same, jobs, same)).action in (Action.TEST, Action.CONTINUE):
             return other
     if found.action is not Action.BEGIN or found.replaced or not here.process:
@@ -392,7 +393,7 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     # A pod that is made anew has the same paths and the same command, on another host.
     at_path = [home.note for home in homes if home.note.folder == here.folder]
     alike = [note for note in at_path if note.command == here.command and note.has_variables_of(here)]
-    alike = alike or [note for note in at_path if here.command in note.stages and note.has_variables_of(here)]
+    alike = alike or [note for note in at_path if here.stage in note.stages]
     candidates = [with_linked(_launched_as(note, jobs)) for note in alike]
     remedy = "to continue, name one with --begin-with; to begin at step 0, give other --checkpoints"
     if not candidates and start.requeued:
