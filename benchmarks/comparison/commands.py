@@ -1,6 +1,6 @@
 """Times each command of fthsdp on a small and a large input, in turns with another release if one is given.
 
-    python -m benchmarks.comparison.commands --release 0.11 PYTHON --write
+    python -m benchmarks.comparison.commands --release 0.11 PYTHON
     python -m benchmarks.comparison.commands --only launch status
 
 Each release reads what it has written itself, so later rows need the earlier ones that make their folders.
@@ -17,7 +17,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.pages import machine, markdown, seconds_text, write_measured
+from benchmarks.pages import machine
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 SCRIPT = """
@@ -83,10 +83,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--release", nargs=2, action="append", default=[], metavar=("NAME", "PYTHON"))
     parser.add_argument("--only", nargs="+", metavar="COMMAND")
-    parser.add_argument("--write", action="store_true", help="put this checkout's times into commands.md")
     options = parser.parse_args()
     pythons = {"seconds": sys.executable, **dict(options.release)}
-    rows = []
+    print(machine())
     with tempfile.TemporaryDirectory() as root:
         for name in pythons:
             Path(root, name).mkdir()
@@ -96,10 +95,6 @@ def main() -> None:
                 times = {name: timed(python, Path(root, name), line) for name, python in pythons.items()}
                 each = (f"{name} {wall:.2f} (CPU {cpu:.2f})" for name, (wall, cpu) in times.items())
                 print(f"{command}, {size}:", *each, flush=True)
-                rows.append([f"`{command}`", size, seconds_text(times["seconds"][0])])
-    if options.write:
-        table = markdown(["command", "input", "time"], rows)
-        write_measured(Path(__file__).with_suffix(".md"), f"{table}\n\n{machine()}")
 
 
 if __name__ == "__main__":
