@@ -41,7 +41,8 @@ class Sign:
         first, began_s = self._read(), time.monotonic()
         last, changed_s = first, began_s
         while self._file.exists() and not (is_locked := self._try_lock()):
-            if (now := self._read()) != last:
+            # A beat empties the file before it writes, which must not hide that the job is leaving.
+            if (now := self._read()) != last and (now or is_locked is not None):
                 last, changed_s = now, time.monotonic()
             if is_locked is None:
                 beat = last.partition(b" ")[0]
