@@ -161,9 +161,10 @@ def _alone(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     elsewhere = [job for job in jobs if job.note.attempts.keys().isdisjoint(here.attempts)]
     restarted += [job for job in elsewhere if job.note.process in processes and job.note.loop == "followed"]
     found = _among(start, restarted, jobs, restarted)
-    if found.action is Action.REFUSE:  # this may be a trial that an earlier job of a chain has finished
+    if found.action is Action.REFUSE:  # this may be a trial that an earlier job of a chain has ended
         same = [job for job in elsewhere if not _changes(here.description, job)]
-        same = [job for job in same if state_of(job) is State.FINISHED and job not in restarted]
+        has_ended = (State.FINISHED, State.STOPPED)
+        same = [job for job in same if state_of(job) in has_ended and job not in restarted]
         same = sorted(same, key=_age)[-1:]  # earlier submissions have finished it too
         if (other := _among(start, same, jobs, same)).action in (Action.TEST, Action.CONTINUE):
             return other

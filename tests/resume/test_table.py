@@ -132,7 +132,7 @@ def test_a_mended_export_changes_only_paths_and_what_is_named_after_it(old, new,
 
 @pytest.mark.slow
 def test_no_story_breaks_a_promise():
-    counts, findings = search(stand_in, [*range(60), 139, 1161, 1306, 6164, 102330, 203598, 204479])
+    counts, findings = search(stand_in, [*range(60), 139, 1161, 1306, 6164, 102330, 203598, 204479, 301571])
     assert not findings and min(counts["continued"], counts["refusals"], counts["named"]) > 5
 
 
