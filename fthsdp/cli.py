@@ -22,11 +22,10 @@ from typing import Any, NamedTuple, NoReturn
 
 import click
 
+from ftruntime.command_line import BAD_INPUT, INTERRUPTED, OK, SHADOWED, UserError, one_line
 from ftruntime.compiled import ROOT, NoCore
 from ftruntime.compiled.cache import cached_core
 
-OK, WRONG, BAD_INPUT, INTERRUPTED = 0, 1, 2, 130
-SHADOWED = ("faultinject", "conformance", "emulator")  # packages of ours whose names a user's may have
 USE_COMPILED_CORE = ("emulate", "replay", "validate", "sweep")  # others patch or copy the classes of the core
 
 
@@ -93,16 +92,6 @@ GROUPS: dict[str, dict[str, Command]] = {
     },
 }
 COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
-
-
-class UserError(click.ClickException):
-    """Raised for bad input, with one line that names the value and the remedy. The exit status is 2."""
-
-    exit_code = BAD_INPUT
-
-    def __init__(self, message: str) -> None:
-        super().__init__(message)
-        self.ctx = click.get_current_context(silent=True)
 
 
 def to_write(context: click.Context, option: click.Parameter, path: Path | None) -> Path | None:
@@ -211,11 +200,6 @@ def _as_ctrl_c(number: int, frame: FrameType | None) -> None:
     if not callable(handler):  # started in the background by a shell: there is no Ctrl-C
         raise KeyboardInterrupt
     handler(signal.SIGINT, frame)
-
-
-def one_line(text: str) -> str:
-    """Return ``text`` without line breaks, and with control characters escaped."""
-    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in " ".join(text.split()))
 
 
 def _version(context: click.Context, option: click.Parameter, wanted: bool) -> None:

@@ -21,9 +21,9 @@ from pathlib import Path
 from unittest import mock
 
 from emulator.rehearsal.origin import ForkedOrigin, exit_status
-from fthsdp.cli import SHADOWED
 from fthsdp.crashtest.submission import PRELOADED
 from fthsdp.crashtest.torchrun import ranks_program, run_torchrun, torchrun_arguments
+from ftruntime.command_line import SHADOWED
 from ftruntime.launch.ranks.fork_server import Fork, ForkServer
 from ftruntime.launch.ranks.program import home_of, run_main
 from ftruntime.launch.ranks.warm_generators import noting_generators

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from conformance.checker.guarantees import GAPS, HELD, NEVER_CHECKED, NOT_EXERCISED, VIOLATED, Guarantee
+from conformance.checker.tables import guarantees_table, invariants_table, titled_table
 from faultinject import AnyFault, causes_seen, kind_of
 from ftruntime.compiled import core_in_use
 from ftruntime.observe.stalls import cause_words
@@ -24,26 +24,6 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 SCHEMA = 1
-# What a run says nothing about if it has not exercised the invariant.
-_SUBJECTS = {
-    "agreement": "the commit of a step",
-    "atomicity": "that a replica's ranks stay in step",
-    "single_lineage": "that each step is committed once",
-    "equality": "bitwise equality of replicas",
-    "exactly_once": "exactly-once data",
-    "gradient": "gradient values",
-    "convergence": "recovery of a failed replica",
-    "progress": "time limits on progress",
-    "fencing": "fencing of replaced processes",
-    "blast_radius": "fault isolation",
-    "durability": "loss of committed steps",
-    "resources": "memory leaks",
-    "constant_batch": 'batch="constant"',
-    "shrinking": "replicas with fewer GPUs",
-    "going_back": "rollbacks",
-    "same_program": "that replicas run the same program",
-    "whole_checkpoints": "checkpoint integrity",
-}
 
 
 class Counts(Protocol):
@@ -152,12 +132,7 @@ def _by_kind(faults: Sequence[AnyFault]) -> dict[str, int]:
     return dict(sorted(found.items()))
 
 
-def show(
-    summary: Mapping[str, Any],
-    expected: frozenset[str],
-    console: Console,
-    meanings: Mapping[str, str] | None = None,
-) -> None:
+def show(summary: Mapping[str, Any], expected: frozenset[str], console: Console) -> None:
     """Print a run's tables. ``expected`` names the invariants that the run should have exercised."""
     guarantees = summary.get("guarantees", {})
     if guarantees:
@@ -166,11 +141,11 @@ def show(
     for what, found in (("cause", summary["causes"]), ("kind", summary["faults_by_kind"])):
         if any(found.values()):
             console.print(_faults_table(what, found))
-    console.print(invariants_table(summary["invariants"], expected, guarantees=guarantees, meanings=meanings))
+    console.print(invariants_table(summary["invariants"], expected, guarantees=guarantees))
 
 
 def _run_table(s: Mapping[str, Any]) -> Table:
-    table = _table(f"{s['replicas']} replicas x {s['ranks_per_replica']} ranks = {s['ranks']:,} ranks")
+    table = titled_table(f"{s['replicas']} replicas x {s['ranks_per_replica']} ranks = {s['ranks']:,} ranks")
     table.show_header = False
     rate = s["virtual_seconds"] / s["wall_seconds"] if s["wall_seconds"] else 0.0
     table.add_row("min_replicas", f"{s['min_replicas']} (training pauses while fewer are up)")
@@ -199,83 +174,13 @@ def _run_table(s: Mapping[str, Any]) -> Table:
 
 
 def _faults_table(what: str, found: Mapping[str, int]) -> Table:
-    table = _table(f"faults by {what}")
+    table = titled_table(f"faults by {what}")
     table.add_column(what)
     table.add_column("times", justify="right")
     for name, times in found.items():
         if times:
             table.add_row(name, f"{times:,}")
     return table
-
-
-def guarantees_table(guarantees: Mapping[str, Guarantee]) -> Table:
-    """Tabulate the three guarantees, with what each was checked on."""
-    table = _table("guarantees")
-    table.add_column("guarantee", no_wrap=True)
-    table.add_column("verdict", no_wrap=True)
-    table.add_column("what was checked")
-    for name, found in guarantees.items():
-        table.add_row(name, found["verdict"], found["checked_on"])
-    return table
-
-
-def invariants_table(
-    invariants: Mapping[str, Mapping[str, int]],
-    expected: frozenset[str],
-    is_whole: bool = True,
-    guarantees: Mapping[str, Guarantee] | None = None,
-    meanings: Mapping[str, str] | None = None,
-) -> Table:
-    """Tabulate how often each invariant was checked. ``expected`` has those that the run should have
-    exercised, and ``is_whole`` is False if entries of its log are known to be missing. Those of ``untested``
-    are left out. With ``meanings``, each name is explained."""
-    table = _table("invariants")
-    table.add_column("invariant", no_wrap=True)
-    table.add_column("checks", justify="right")
-    table.add_column("violated", justify="right")
-    table.add_column("", no_wrap=True)
-    if meanings:
-        table.add_column("meaning")
-    left_out = untested(invariants, expected, guarantees)
-    for name, found in invariants.items():
-        if name not in left_out:
-            text = verdict(name, found, expected)
-            text = GAPS if text == HELD and not is_whole else text
-            meaning = [meanings.get(name, "")] if meanings else []
-            table.add_row(name, f"{found['checked']:,}", f"{found['violated']:,}", text, *meaning)
-    return table
-
-
-def untested(
-    invariants: Mapping[str, Mapping[str, int]],
-    expected: frozenset[str],
-    guarantees: Mapping[str, Guarantee] | None = None,
-) -> dict[str, str]:
-    """Return the invariants that a run has not exercised, each with its subject in words. Convergence is one
-    of them if the ``guarantees`` show no recovery."""
-    has_recovered = not guarantees or guarantees["catch-up convergence"]["verdict"] != NOT_EXERCISED
-    return {
-        name: _SUBJECTS.get(name, name)
-        for name, found in invariants.items()
-        if (text := verdict(name, found, expected)) == NOT_EXERCISED
-        or (name == "convergence" and text == HELD and not has_recovered)
-    }
-
-
-def verdict(name: str, found: Mapping[str, int], expected: frozenset[str]) -> str:
-    """Return whether an invariant held, was violated, or was not checked, as the table prints it."""
-    if found["violated"]:
-        return VIOLATED
-    if found["checked"]:
-        return HELD
-    return NEVER_CHECKED if name in expected else NOT_EXERCISED
-
-
-def _table(title: str) -> Table:
-    from rich import box
-    from rich.table import Table
-
-    return Table(title=title, box=box.SIMPLE, title_justify="left", title_style="bold")
 
 
 def clock(seconds: float) -> str:

@@ -11,9 +11,9 @@ import click
 
 from emulator.gpu.models import parse_gpus
 from faultinject import ScheduleError
+from ftruntime.command_line import OK, WRONG, UserError
 from ftruntime.protocol.errors import ConfigError
 
-from ..cli import OK, WRONG, UserError
 from ..crashtest.faults import check_kinds, read_case
 from ..crashtest.job import PATIENCE_S, STEPS, CrashTestJob, words
 from ..crashtest.report import Report

@@ -20,8 +20,9 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from fthsdp.cli import UserError, to_write
+from fthsdp.cli import to_write
 from ftruntime.checkpoints.object_path import location
+from ftruntime.command_line import UserError
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError

@@ -14,10 +14,8 @@ import click
 from emulator.config.settings import RunSettings
 from emulator.config.settings_file import make_settings
 from faultinject import ScheduleError
+from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
 from ftruntime.protocol.errors import ConfigError
-
-from ..cli import INTERRUPTED, OK, WRONG, UserError, one_line
-from ._invariant_meanings import MEANINGS
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -239,7 +237,7 @@ def _verdict(outcome: Any, settings: RunSettings) -> str:
 
 
 def _not_tested(outcome: Any) -> str:
-    from emulator.results.summary import untested
+    from conformance.checker.tables import untested
 
     found = outcome.summary
     subjects = untested(found["invariants"], outcome.expected, found.get("guarantees")).values()
@@ -253,7 +251,7 @@ def _show(outcome: Any, settings: RunSettings, path: Path) -> None:
 
     sys.stderr.flush()
     click.echo(f"{_verdict(outcome, settings)}\n")
-    show(outcome.summary, outcome.expected, Console(file=sys.stdout, highlight=False), MEANINGS)
+    show(outcome.summary, outcome.expected, Console(file=sys.stdout, highlight=False))
     click.echo(f"run directory: {path}")
 
 

@@ -13,9 +13,10 @@ import msgspec
 from faultinject import KINDS, POINTS, JobShape, Patterns, Schedule, ScheduleError, draw, dump, dumps
 from faultinject.fuzz import formats
 from faultinject.shape import BUILDINGS
+from ftruntime.command_line import OK, UserError
 from ftruntime.formats import refusal_of_json
 
-from ..cli import OK, UserError, to_write
+from ..cli import to_write
 
 NEVER_RUN = "no campaign is recorded in {}: how often each point is reached is not known"
 

@@ -11,13 +11,12 @@ from typing import Any
 
 import click
 
+from ftruntime.command_line import UserError
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch import command as real
 from ftruntime.launch.job import Options
 from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
-
-from ..cli import UserError
 
 MOCK_GPU = click.Option(
     ["--mock-gpu"],

@@ -19,10 +19,9 @@ from emulator.results.summary import release, track
 from emulator.runs.progress import progress
 from emulator.runs.run import RunError, build, drive
 from faultinject import ScheduleError
+from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
 from ftruntime.log.eventlog import EventLog
 from ftruntime.protocol.errors import ConfigError
-
-from ..cli import INTERRUPTED, OK, WRONG, UserError, one_line
 
 Sums = dict[str, list[Any]]  # replica or "job" -> [entries, sum of their hashes in hex]
 

@@ -17,6 +17,7 @@ import click
 
 from conformance.checker._lost import rounds_text
 from conformance.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines, plural, untested_gradients
+from conformance.journals.verdict import CONVERGENCE, judge, limit_convergence
 from emulator.gpu.models import model_name
 from emulator.rehearsal import _story, step_time, summary
 from emulator.rehearsal._attempts import Attempts
@@ -45,11 +46,9 @@ from emulator.scratch.setup import keep_written, read_notes
 from faultinject import kind_of
 from faultinject._situations import Recogniser, unmet_line
 from faultinject.run_faults import SAVE_POINTS
+from ftruntime.command_line import OK, WRONG, one_line
 from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
-
-from ..cli import OK, WRONG, one_line
-from .check import CONVERGENCE, judge, limit_convergence
 
 NOT_TESTED: Final = 3  # an exit status
 REPORT: Final = "report.txt"  # in the job's folder

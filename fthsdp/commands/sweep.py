@@ -7,7 +7,8 @@ from pathlib import Path
 
 import click
 
-from ..cli import OK, WRONG, UserError
+from ftruntime.command_line import OK, WRONG, UserError
+
 from ..validate.job_file import read_job
 from ..validate.options import command_line, folder, run_options, tell, with_runs, write_answer
 from ..validate.report import check_libraries

@@ -7,7 +7,8 @@ from pathlib import Path
 import click
 import msgspec
 
-from ..cli import OK, WRONG
+from ftruntime.command_line import OK, WRONG
+
 from ..pool import LOCAL
 from ..validate.answer import Answer, refused
 from ..validate.capacity import capacity

@@ -20,9 +20,9 @@ import click
 from emulator.config.settings import RunSettings
 from emulator.config.settings_file import make_settings
 from faultinject import ScheduleError
+from ftruntime.command_line import BAD_INPUT, INTERRUPTED, OK, UserError, one_line
 from ftruntime.protocol.errors import ConfigError
 
-from ..cli import BAD_INPUT, INTERRUPTED, OK, UserError, one_line
 from .emulate import RUN_DIR_HELP, report
 
 if TYPE_CHECKING:

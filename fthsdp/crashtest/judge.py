@@ -26,6 +26,7 @@ from types import UnionType
 from typing import Final
 
 from faultinject import vocabulary as v
+from ftruntime.command_line import SHADOWED
 from ftruntime.compiled import ROOT
 from ftruntime.launch.ranks.error_output import ERROR_LINE
 from ftruntime.observe.activity import LIBRARY_FOLDERS
@@ -33,7 +34,6 @@ from ftruntime.observe.messages import PREFIX
 from ftruntime.observe.stderr import plain
 from ftruntime.script_saves._names import kind_of_file
 
-from ..cli import SHADOWED
 from . import compare, noise, restarts, samples
 from .averages import moving_averages
 from .checkpoints import exports, has_content, saves_optimizer

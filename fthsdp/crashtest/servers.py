@@ -10,11 +10,11 @@ from importlib.machinery import PathFinder
 from multiprocessing.connection import wait
 from pathlib import Path
 
+from ftruntime.command_line import SHADOWED
 from ftruntime.compiled import ROOT
 from ftruntime.launch.ranks.fork_server import Fork, ForkServer, ForkServers
 from ftruntime.launch.ranks.pidfd import pidfd
 
-from ..cli import SHADOWED
 from . import submission
 
 

@@ -17,10 +17,10 @@ import msgspec
 
 from emulator.results.run_folder import is_run
 from faultinject import ScheduleError
+from ftruntime.command_line import UserError
 from ftruntime.files import write_atomic
 from ftruntime.protocol.errors import ConfigError
 
-from ..cli import UserError
 from ..pool import ENGINES, LOCAL, PoolError
 from .job import PlannedJob
 from .job_file import check_job

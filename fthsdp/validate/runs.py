@@ -15,12 +15,8 @@ from typing import NamedTuple
 
 import msgspec
 
-import conformance
-import emulator
-import faultinject
-import fthsdp
-import ftruntime
 from emulator.results.run_folder import RunDir
+from ftruntime.compiled import ROOT
 from ftruntime.files import write_atomic
 from ftruntime.protocol.errors import ConfigError
 
@@ -64,8 +60,8 @@ class Task(NamedTuple):
 def _code() -> str:
     """Return a digest of this project's sources, so that a code change invalidates the cache."""
     digest = hashlib.blake2b(digest_size=8)
-    for package in (ftruntime, faultinject, conformance, emulator, fthsdp):
-        for path in sorted(Path(package.__path__[0]).rglob("*.py")):
+    for package in ("ftruntime", "faultinject", "conformance", "emulator", "fthsdp"):
+        for path in sorted((ROOT / package).rglob("*.py")):
             digest.update(path.read_bytes())
     return digest.hexdigest()
 

@@ -12,7 +12,7 @@ from conformance.checker.fed import RankSamples, mismatch
 from conformance.checker.guarantees import Evidence, guarantees
 from conformance.checker.reader import LogReader, write
 from conformance.journals import heads
-from fthsdp.commands.check import judge
+from conformance.journals.verdict import judge
 from ftruntime.protocol.store import Cas
 
 from .log_builder import good_log

@@ -10,6 +10,7 @@ import pytest
 
 from conformance.allreduce import AllReduceConformance
 from conformance.broken import Broken, Misuse
+from conformance.checker.tables import MEANINGS
 from conformance.devices import DeviceConformance
 from conformance.jobs import JobConformance
 from conformance.loaders import LoaderConformance
@@ -20,7 +21,6 @@ from conformance.stores import ConsensusStoreConformance, Place
 from conformance.stores.values import record
 from conformance.suite import GUARANTEES, guarantee, missing
 from conformance.wires import WireConformance
-from fthsdp.commands._invariant_meanings import MEANINGS
 from ftruntime.protocol import store
 
 from .memory_store import MemoryStore

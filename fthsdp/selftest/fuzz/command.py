@@ -15,8 +15,8 @@ import msgspec
 from conformance.simulator.client import SimulatorError
 from emulator.results.summary import release
 from faultinject.fuzz import draw_case, formats
-from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError
 from fthsdp.pool import ENGINES, LOCAL, PoolError
+from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.files import write_atomic
 from ftruntime.protocol.errors import ConfigError

@@ -21,8 +21,8 @@ from conformance.simulator.history import History, Outcome
 from conformance.simulator.reduce import reduced, story, write_failure
 from emulator.results.summary import clock, release
 from faultinject.fuzz import formats
-from fthsdp.cli import INTERRUPTED, OK, WRONG
 from fthsdp.pool import LOCAL, in_order
+from ftruntime.command_line import INTERRUPTED, OK, WRONG
 from ftruntime.files import write_atomic
 
 from .campaign import batches

@@ -11,7 +11,7 @@ from conformance.simulator.history import History
 from conformance.simulator.validation import loads
 from faultinject import ScheduleError, check
 from faultinject.fuzz import Case, formats
-from fthsdp.cli import OK, WRONG, UserError
+from ftruntime.command_line import OK, WRONG, UserError
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 
 import click
 
-from fthsdp.cli import INTERRUPTED, OK, WRONG, UserError, to_write
+from fthsdp.cli import to_write
 from fthsdp.pool import PoolError, process_pool
+from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError
 from ftruntime.compiled import VARIABLE
 
 from .child import Hunted, confront, hunt, labels_of

@@ -1,0 +1,23 @@
+"""What all commands share: their exit statuses, and the error for bad input."""
+
+from __future__ import annotations
+
+import click
+
+OK, WRONG, BAD_INPUT, INTERRUPTED = 0, 1, 2, 130
+SHADOWED = ("faultinject", "conformance", "emulator")  # packages of ours whose names a user's may have
+
+
+class UserError(click.ClickException):
+    """Raised for bad input, with one line that names the value and the remedy. The exit status is 2."""
+
+    exit_code = BAD_INPUT
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        self.ctx = click.get_current_context(silent=True)
+
+
+def one_line(text: str) -> str:
+    """Return ``text`` without line breaks, and with control characters escaped."""
+    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in " ".join(text.split()))
