@@ -12,13 +12,13 @@ import ast
 import inspect
 import os
 import sys
-from collections.abc import Iterator
 from importlib.util import decode_source
 from types import ModuleType
 from typing import Any, Final
 
 from .after_import import when_imported
 from .exit_status import FOR_GOOD
+from .step_count import callers, watch_until_joined
 
 PACKAGES: Final = ("fthsdp", "ftruntime", "_fthsdp")
 NOT_THE_SCRIPTS: Final = frozenset(
@@ -44,7 +44,6 @@ WRAPPERS: Final = frozenset(
     ("accelerate.optimizer", "lightning.fabric.wrappers", "lightning_fabric.wrappers")
 )
 RECIPE: Final = f"follow the recipe for Accelerate and Fabric {FRAMEWORKS}"
-_handles: list[Any] = []
 
 
 def refuse_copies() -> None:
@@ -54,19 +53,8 @@ def refuse_copies() -> None:
         when_imported("torch.optim.optimizer", _watch_steps)
 
 
-def watch_until_joined(handle: Any) -> None:
-    """Have ``handle.remove()`` called when the script creates a job."""
-    _handles.append(handle)
-
-
-def stop_watching() -> None:
-    """Remove the optimizer hooks, because the script is creating a job, which has guards of its own."""
-    while _handles:
-        _handles.pop().remove()
-
-
 def _watch_steps() -> None:
-    _handles.append(sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(FirstStep()))
+    watch_until_joined(sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(FirstStep()))
 
 
 class FirstStep:
@@ -107,13 +95,6 @@ def _trains(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bo
     gradients = (param.grad for group in optimizer.param_groups for param in group["params"])
     parts = (getattr(one, "to_local", lambda one=one: one)() for one in gradients if one is not None)
     return any(part.is_sparse or part.any() for part in parts)
-
-
-def callers() -> Iterator[str]:
-    """Yield the module of each function on the caller's stack."""
-    frame = inspect.currentframe()
-    while frame := frame and frame.f_back:
-        yield frame.f_globals.get("__name__", "")
 
 
 def joiners_in_script() -> set[str]:

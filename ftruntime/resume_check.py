@@ -32,10 +32,9 @@ from typing import Any, Final, NoReturn
 from ._file_watch import watch_files
 from ._kept_files import INDEX, KeptFiles
 from .after_import import when_imported
-from .copies import callers, watch_until_joined
 from .script_saves._names import DRAFT
 from .script_saves._recorder import Resumed
-from .step_count import STATE_MAKER, Earlier, StepCounter, file_time, own_count
+from .step_count import STATE_MAKER, Earlier, StepCounter, callers, file_time, own_count, watch_until_joined
 
 COMPILERS: Final = ("torch._inductor", "torch._dynamo", "torch._functorch", "triton")  # they keep caches
 SAMPLE: Final = 16  # elements of a parameter that are sought in files

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
+import inspect
 import os
 import re
 import struct
@@ -18,10 +19,8 @@ import time
 import traceback
 import weakref
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
-
-from .copies import callers, watch_until_joined
 
 VARIABLE: Final = "FTHSDP_STEP_COUNT"
 EARLIER: Final = "FTHSDP_EARLIER_WORK"
@@ -30,6 +29,25 @@ CLOCK_REALTIME_COARSE: Final = 5
 STATE_MAKER: Final = "torch.distributed.checkpoint.state_dict"  # steps on zeros before it loads a state
 # A collective fails at the same line whichever peer has died, and gloo has no class of exception for that.
 LOST_PEER: Final = re.compile(r"\b(gloo|nccl|Dist\w*Error|pair closure)\b", re.IGNORECASE)
+_handles: list[Any] = []
+
+
+def watch_until_joined(handle: Any) -> None:
+    """Have ``handle.remove()`` called when the script creates a job."""
+    _handles.append(handle)
+
+
+def stop_watching() -> None:
+    """Remove the optimizer hooks, because the script is creating a job, which has guards of its own."""
+    while _handles:
+        _handles.pop().remove()
+
+
+def callers() -> Iterator[str]:
+    """Yield the module of each function on the caller's stack."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        yield frame.f_globals.get("__name__", "")
 
 
 class StepCount(NamedTuple):

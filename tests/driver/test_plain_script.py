@@ -17,13 +17,13 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from emulator.workers.ports import free_port
 from fthsdp.commands.status import frame, shown
-from ftruntime import copies, step_count
+from ftruntime import step_count
 from ftruntime.launch.command import launch
 from ftruntime.launch.ranks.traffic import moved_bytes
 from ftruntime.launch.rules.join_deadline import JoinDeadlines
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.status_text import alerts
-from ftruntime.step_count import StepCount
+from ftruntime.step_count import StepCount, stop_watching
 from ftruntime.stores.claim import Claim
 from ftruntime.train.membership.environment import life_of, under_torchrun
 from tests.processes import FTHSDP, ROOT, free_port_pair
@@ -194,7 +194,7 @@ def counter(monkeypatch):
     made.open()
     made.start()
     yield made
-    copies.stop_watching()
+    stop_watching()
     assert step_count.read_slot(3).has_trainer
 
 
