@@ -24,10 +24,8 @@ from .suite import NOT_RUN, POOL, RUN_AGAIN, Conformance, chosen, missing
 # Imported after this, so that a failed assertion shows its values.
 NAMES: Final = (
     "allreduce",
-    "devices",
     "jobs",
     "loaders",
-    "runtime",
     "samples",
     "scale",
     "simulator",

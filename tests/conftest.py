@@ -53,6 +53,9 @@ providers.is_local_module_file = lambda path: False
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# So that their failed assertions show values.
+pytest.register_assert_rewrite("tests.tools.device_suite", "tests.tools.runtime_suite")
+
 # A package of its own, which tests/conformance/test_plugin.py runs as a user would.
 collect_ignore = ["third_party"]
 

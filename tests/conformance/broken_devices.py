@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from conformance.devices import DeviceConformance
 from emulator.devices.fingerprint import FingerprintDevice
 from emulator.devices.tensor import TensorDevice
 from tests.emulator.devices import EmulatedBench
+from tests.tools.device_suite import DeviceConformance
 
 DIGESTS = "test_g4_digests_are_equal_exactly_when_all_that_went_in_is"
 FROZEN = "test_g4_a_frozen_copy_stays_as_it_was"

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from conformance.runtime import Commit, RuntimeConformance
+from tests.tools.runtime_suite import Commit, RuntimeConformance
 
 STREAM = 4000
 AWAY = 8  # turns until a replica that died is back

@@ -9,8 +9,8 @@ from typing import Any, ClassVar
 
 import pytest
 
-from conformance.runtime import Commit, RuntimeConformance, Wish
 from tests.conformance.compared_jobs import Shape, TorchFT
+from tests.tools.runtime_suite import Commit, RuntimeConformance, Wish
 
 STREAM = 4000  # samples of a replica that have a place among the parameters: more than any test trains
 

@@ -11,10 +11,8 @@ import pytest
 from conformance.allreduce import AllReduceConformance
 from conformance.broken import Broken, Misuse
 from conformance.checker.tables import MEANINGS
-from conformance.devices import DeviceConformance
 from conformance.jobs import JobConformance
 from conformance.loaders import LoaderConformance
-from conformance.runtime import RuntimeConformance
 from conformance.samples import SampleSourceConformance
 from conformance.snapshots import SnapshotStoreConformance
 from conformance.stores import ConsensusStoreConformance, Place
@@ -22,6 +20,8 @@ from conformance.stores.values import record
 from conformance.suite import GUARANTEES, guarantee, missing
 from conformance.wires import WireConformance
 from ftruntime.protocol import store
+from tests.tools.device_suite import DeviceConformance
+from tests.tools.runtime_suite import RuntimeConformance
 
 from .memory_store import MemoryStore
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 
-from conformance.devices.rank import ROOT
 from emulator.devices.compute_time import ComputeConfig, ComputeModel
 from emulator.devices.fingerprint import Shared, TensorConfig
 from emulator.devices.hardware import MemoryConfig
 from emulator.devices.memory import OutOfMemory
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.seams import Corpus
+from tests.tools.device_suite.rank import ROOT
 
 BUCKETS = (40, 96)
 RANGES = (SampleRange(0, 0, 2),)
@@ -31,7 +31,7 @@ def corpus(text=b"some tokens", digest=99):
 
 
 class EmulatedBench:
-    """Devices of ``kind`` for the conformance suite; see ``conformance.devices.Bench``."""
+    """Devices of ``kind`` for the conformance suite; see ``tests.tools.device_suite.Bench``."""
 
     buckets, ranges = (32, 96), 3
 

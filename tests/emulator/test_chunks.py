@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from conformance.devices.ring import run_ring, run_tap
 from emulator.devices.fingerprint_ring import Exchange, HeldRound, RingShares
 from emulator.engine.hashing import MASK, mix, unmix
 from ftruntime.protocol.geometry import geometry
+from tests.tools.device_suite.ring import run_ring, run_tap
 
 GEOMETRY = geometry((40, 96), 3, 16, 4)
 

@@ -7,7 +7,6 @@ import struct
 import msgspec
 import pytest
 
-from conformance.devices.ring import run_ring, run_tap
 from emulator.devices.compute_time import ComputeConfig, ComputeModel, Slowdown, Stream, done_at
 from emulator.devices.fingerprint import FingerprintDevice
 from emulator.devices.hardware import MemoryConfig
@@ -16,6 +15,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.seams import Device
+from tests.tools.device_suite.ring import run_ring, run_tap
 
 from .devices import BUCKETS, GRADS, MEMORY, RANGES, TIMES, corpus, shared
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from conformance.devices import DeviceConformance
 from emulator.devices.fingerprint import FingerprintDevice
+from tests.tools.device_suite import DeviceConformance
 
 from .devices import EmulatedBench
 

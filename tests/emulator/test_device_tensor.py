@@ -7,10 +7,10 @@ import math
 import pytest
 import torch
 
-from conformance.devices.ring import run_ring, run_tap
 from emulator.devices.fingerprint import TensorConfig
 from emulator.devices.tensor import TensorDevice
 from ftruntime.protocol.geometry import geometry
+from tests.tools.device_suite.ring import run_ring, run_tap
 
 from .devices import BUCKETS, RANGES, corpus, shared
 

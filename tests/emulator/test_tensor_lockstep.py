@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 import torch
 
-from conformance.devices.ring import run_ring
 from emulator.devices.tensor import TensorDevice
 from emulator.emulation import Emulation
 from faultinject import Phase, Schedule
 from faultinject import vocabulary as v
 from ftruntime.log.eventlog import EventLog
 from ftruntime.protocol.geometry import geometry
+from tests.tools.device_suite.ring import run_ring
 
 from .devices import BUCKETS, shared
 from .whole_job import settings_of
