@@ -14,7 +14,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -89,6 +89,7 @@ from .ranks.signals import after_last_save, on_notice
 from .ranks.torchrun import RankLogs, Torchrun
 from .ranks.warm_ranks import WarmRanks
 from .rules.gpu_loss import GpuLoss, LocalGpus
+from .rules.job_view import JobView
 from .rules.life_end import Ended
 from .rules.supervisor import Limits
 from .store import SupervisedStore
@@ -183,35 +184,36 @@ class LaunchedJob:
         self._ranks = LocalRanks(
             options.command, self._token, self._address, self._errors, self._warm.start, self._logs
         )
+        self._view = view = JobView(
+            range(options.replicas),
+            options.ranks,
+            _limits(options),
+            options.rest,
+            min_replicas=options.min_replicas,
+            adopts=self._adopts,
+            shrinks=self._spec.shrinks,
+        )
+        self._supervisor = view.supervisor
         self._pool = self._listen_for_nodes(key) if options.ranks_per_node else None
         self._continuity = Continuity(folder, self._checkpoints, begin_with)
         self._launcher = self._create_launcher(store, key)
         if self._term is not None and self._term.number:
             self._launcher.lost_time.waited_to_start(time.monotonic() - began_s)
-        self._supervisor = self._launcher.supervisor
         self._launched_at = time.time()
-        self._config = _noted_config(options)
+        self._view.config = _noted_config(options)
         self._loop.after(REVIEW_S, self._review)
-        if self._pool is not None:
-            self._pool.commits = self._launcher.commits
-            self._pool.contributes = self._launcher.contributes
-            self._pool.on_config = self._read_config
-            self._pool.resume_arguments = self._resume_arguments
-        self._launcher.on_first_join = self._first_joined
-        self._launcher.min_replicas = options.min_replicas or options.replicas
         # A late save of an earlier term must not keep this one from beginning.
         is_new_term = self._term is not None and not self._adopts
         founds = not self._is_refilled and (
             is_new_term or loses_nothing(folder, self._checkpoints, begin_with)
         )
-        self._absences = Absences(
-            self._loop, store, key, options.job, self._is_over, self._absent, founds, self._runs
-        )
+        self._at = Connect(str(store), options.job, self._token)
+        self._absences = Absences(self._loop, self._at, view, founds)
         self._read_head = partial(read_head, store, key, options.job)
         self._was_signalled = False
         self._asked_to_stop = self._gave_up = ""  # why; only what comes first is set
         self.loses_steps = False
-        Connect(str(store), options.job, self._token).write(folder)
+        self._at.write(folder)
         # The store comes last, so that no error leaves it running.
         self._store = None if external else self._supervise_store()
 
@@ -223,14 +225,12 @@ class LaunchedJob:
         journal = Journal(folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes())
         return Launcher(
             self._loop,
-            list(range(options.replicas)),
-            options.ranks,
+            self._view,
             pool.spawn if pool else self._spawn,
             store,
             key,
             options.job,
             folder / "lives",
-            rest_s=options.rest,
             journal=journal,
             changed=self._changed,
             error=ranks.last_error,
@@ -240,7 +240,7 @@ class LaunchedJob:
             prepare=self._prepare,
             start_note=ranks.take_start_note,
             steps=ranks.steps,
-            limits=_limits(options),
+            joined=self._joined,
             vitals=ranks.vitals,
             order_stop=ranks.order_stop,
         )
@@ -292,7 +292,9 @@ class LaunchedJob:
         who = self._term.identity if self._term else PeerIdentity("launcher", self._options.job)
         return RollCall(Endpoint(self._address, self._options.port), checked_token(self._token), who)
 
-    def _first_joined(self) -> None:
+    def _joined(self) -> None:
+        if self._has_joined:
+            return
         self._has_joined = True
         watch_history(where(self._spec.store), self._options.folder / "journals")
         # Ranks write their configuration before they register, but a node may have yet to send it.
@@ -300,10 +302,10 @@ class LaunchedJob:
             self._read_config()
 
     def _read_config(self) -> None:
-        self._config = _noted_config(self._options)
+        self._view.config = _noted_config(self._options)
         if self._options.replicas > 1 and self._has_joined and not self._has_said_quorum:
             self._has_said_quorum = True
-            needed = self._config.min_replicas
+            needed = self._view.config.min_replicas
             quorum = "1 replica is" if needed == 1 else f"{needed} replicas are"
             inform(f"training continues while at least {quorum} up (min_replicas is {needed})")
 
@@ -336,7 +338,7 @@ class LaunchedJob:
             self._hand_over(is_last=True)  # before the term ends, upon which a successor reads it
             self._continuity.close()
             if self._term is not None:
-                self._term.announce("open" if self._launcher.busy else "ended")
+                self._term.announce("open" if self._view.busy else "ended")
             self._errors.forward()
             if self._succeeded():
                 self._machine.families.release()
@@ -373,7 +375,7 @@ class LaunchedJob:
                 if part is not None:
                     part.close()
             is_refused = self._supervisor.progress.has_different_data or self._is_refused(JOB_REFUSED)
-            if is_refused and self._launcher.head is None:
+            if is_refused and self._view.head is None:
                 # The job never began, and the mended script must not be held to its old settings or data.
                 (options.folder / "journals" / CONFIG).unlink(missing_ok=True)
             self._claim.close()
@@ -405,7 +407,7 @@ class LaunchedJob:
     def _never_joined(self) -> bool:
         """Return whether no rank has made a Trainer. A short job may end before this process hears from the
         store, so the folder is checked too."""
-        return self._launcher.head is None and not has_config(self._options.folder / "journals")
+        return self._view.head is None and not has_config(self._options.folder / "journals")
 
     # -- the store -----------------------------------------------------------------------------
 
@@ -458,12 +460,12 @@ class LaunchedJob:
                 key,
                 self._spec,
                 self._store_port,
-                self._adopt if self._adopts else None,
-                lambda replica: self._launcher.failed_at(replica),
+                self._view,
+                self._adopt,
                 self._earlier,
-                self._grace_s,
+                self._resume_arguments,
+                self._read_config,
                 self._term.identity if self._term else None,
-                lambda replica: self._launcher.has_returned(replica),
             )
         except OSError as error:
             raise listen_error(at, error) from None
@@ -481,11 +483,8 @@ class LaunchedJob:
         given, script = self._options, self._supervisor.script
         return next_arguments(given.resume, given.command, given.folder, script) if given.resume else ()
 
-    def _grace_s(self, replica: Replica, silent: Collection[Replica], is_heard: bool) -> float:
-        return self._supervisor.grace_s(replica, silent, is_heard, self._config.timeouts)
-
     def _spawn(self, replica: Replica, position: Position, life: int) -> Process:
-        missing = self._launcher.missing(replica)
+        missing = self._view[replica].status.missing
         if all(before in missing for before in range(position)):  # each life gets a new TCPStore
             self._resume = self._resume_arguments()
             if replica in self._meetings:
@@ -493,7 +492,7 @@ class LaunchedJob:
             at = self._master or Endpoint(self._address, 0)
             self._meetings[replica] = MeetingPoint(self._loop, at.host, b"", at.port)
         meeting = self._meetings[replica].endpoint
-        failed_at = self._launcher.failed_at(replica)
+        failed_at = self._view[replica].failed_at
         process = self._ranks.start(
             self._spec,
             replica,
@@ -518,43 +517,24 @@ class LaunchedJob:
             then()
 
     def _states(self) -> set[ProcessState]:
-        return {self._launcher.state(replica) for replica in range(self._options.replicas)}
-
-    def _is_over(self, replica: Replica, life: int) -> bool:
-        """Return whether start number ``life`` of ``replica`` has certainly ended. That is never certain if
-        ranks on nodes may have outlived an earlier launcher."""
-        return not self._adopts and (replica >= self._options.replicas or life < self._launcher.life(replica))
-
-    def _runs(self, replica: Replica, life: int) -> bool:
-        return (self._launcher.state(replica), self._launcher.life(replica)) == (ProcessState.RUNNING, life)
+        return {self._view[replica].state for replica in range(self._options.replicas)}
 
     def _given_up(self) -> list[Replica]:
         replicas = range(self._options.replicas)
-        return [replica for replica in replicas if self._launcher.state(replica) is ProcessState.AWAY]
-
-    def _absent(self) -> list[Replica]:
-        """Return the replicas that others must not wait for at the job's start, at a rollback or at the end.
-        These are the replicas that will not be restarted, those that are awaited in vain and, if
-        ``min_replicas`` is set, those that lack hosts."""
-        replicas, now = range(self._options.replicas), self._loop.now()
-        absent = self._given_up() + [one for one in replicas if self._supervisor.is_awaited_in_vain(one, now)]
-        if self._pool is not None and self._options.min_replicas:  # only then is it usual to lack hosts
-            absent += sorted(self._pool.without_hosts)
-        return absent
+        return [replica for replica in replicas if self._view[replica].state is ProcessState.AWAY]
 
     def _changed(self, replica: Replica) -> None:
-        launcher = self._launcher
-        state = launcher.state(replica)
+        state = self._view[replica].state
         details = ""
         has_failed = state in (ProcessState.RESTING, ProcessState.AWAY)
         if has_failed:
             # A rank's refusal has just been forwarded in its own line.
-            details = ", " + launcher.reason(replica).partition(": ConfigError: ")[0]
-        elif state is ProcessState.RUNNING and (missing := launcher.missing(replica)):
+            details = ", " + self._view[replica].reason.partition(": ConfigError: ")[0]
+        elif state is ProcessState.RUNNING and (missing := self._view[replica].status.missing):
             details = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
         if not (self._supervisor.is_ending and state is ProcessState.RESTING):  # it will not be restarted
             log = say if details else inform
-            if restart := launcher.life(replica):
+            if restart := self._view[replica].life:
                 log(f"replica {replica}, restart {restart}: {STATE_WORDS[state]}{details}")
             else:
                 what = " started" if state is ProcessState.RUNNING else f": {STATE_WORDS[state]}"
@@ -563,20 +543,20 @@ class LaunchedJob:
             self._doubt_candidate(replica)
         if self._pool is not None and state in FINAL:
             self._pool.release(replica)
-        is_over = self._states() <= set(FINAL) or (self._supervisor.is_ending and not launcher.busy)
+        is_over = self._states() <= set(FINAL) or (self._supervisor.is_ending and not self._view.busy)
         # Without a last save: whatever the other replicas have trained follows the refused script.
         if is_over or self._is_refused(JOB_REFUSED):
             self._stop()
         elif has_failed or state is ProcessState.DONE:
             if state in FINAL:  # a later phase of the script may need another number
-                self._config = _noted_config(self._options)
+                self._view.config = _noted_config(self._options)
             self._end_if_stuck()
             if state is ProcessState.AWAY and not self._supervisor.is_ending:
                 self._offer_revival(replica)
 
     def _offer_revival(self, replica: Replica) -> None:
         """Say how to get back a replica that has failed for good, while the others train on."""
-        head, failure = self._launcher.head, self._supervisor[replica].life.failure
+        head, failure = self._view.head, self._supervisor[replica].life.failure
         if head is None or head.finished or failure is None:
             return
         tell = f"fthsdp tell {shlex.quote(str(self._options.folder))}"
@@ -590,7 +570,7 @@ class LaunchedJob:
 
     def _doubt_candidate(self, replica: Replica) -> None:
         """Hold a script's exit status against a candidate, as its ranks do with an exception."""
-        life, head = self._supervisor[replica].life, self._launcher.head
+        life, head = self._supervisor[replica].life, self._view.head
         has_exited = life.end and life.end.how is Ended.ERROR and not (life.end.record or life.end.for_good)
         if not (has_exited and life.failure and life.incarnation and head and candidate_of(head)):
             return
@@ -610,14 +590,16 @@ class LaunchedJob:
     def _hand_over(self, is_last: bool = False) -> None:
         launcher = self._launcher
         totals = launcher.lost_time.totals(self._loop.now())
-        self._continuity.update(launcher.head, launcher.history, totals, is_last)
+        self._continuity.update(self._view.head, launcher.history, totals, is_last)
 
     def _is_refused(self, kind: str) -> bool:
         ends = [self._supervisor[replica].life.end for replica in range(self._options.replicas)]
         return any(end and end.record and end.record.kind == kind for end in ends)
 
     def _end_if_stuck(self) -> None:
-        needed = min(self._config.min_replicas, self._options.replicas)  # an earlier launch may have had more
+        needed = min(
+            self._view.config.min_replicas, self._options.replicas
+        )  # an earlier launch may have had more
         if why := self._supervisor.cannot_go_on(needed, self._loop.now()):
             self._give_up(f"the job cannot go on: {why}")
 
@@ -661,7 +643,7 @@ class LaunchedJob:
 
     def _interrupted(self, number: int = signal.SIGTERM) -> None:
         self._was_interrupted |= self._states() != {ProcessState.DONE}
-        if self._supervisor.is_ending or not (self._launcher.busy and self._notice_s):
+        if self._supervisor.is_ending or not (self._view.busy and self._notice_s):
             self._stop()
             return
         self._launcher.give_notice(number)
@@ -689,7 +671,7 @@ class LaunchedJob:
             return [f"the script made no fthsdp.Trainer, so replicas shared nothing ({page})"]
         away: dict[str, list[str]] = {}
         for replica in self._given_up():
-            away.setdefault(self._launcher.reason(replica), []).append(str(replica))
+            away.setdefault(self._view[replica].reason, []).append(str(replica))
         lines = [f"the job has failed at replica {', '.join(names)}: {why}" for why, names in away.items()]
         failure = self._supervisor.due_work.failure(has_ended=self._states() == {ProcessState.DONE})
         return [f"the job has failed: {failure}"] * bool(failure) + lines
@@ -697,7 +679,7 @@ class LaunchedJob:
     def _offer_skip(self) -> list[str]:
         """Record the samples on which the job has failed as those of its next step, and return a line with
         the command that skips them."""
-        head, progress = self._launcher.head, self._supervisor.progress
+        head, progress = self._view.head, self._supervisor.progress
         if head is None or head.finished or not (progress.samples and self._given_up()):
             return []
         folder, step = self._options.folder, progress.highest + 1
@@ -734,7 +716,7 @@ class LaunchedJob:
         if self._supervisor.script.is_plain:
             self._read_head()  # gives the store time to keep the last reports, before it is killed
             return None
-        return None if self._never_joined() else self._read_head() or self._launcher.head
+        return None if self._never_joined() else self._read_head() or self._view.head
 
     def _what_is_saved(self, head: Head | None) -> list[str]:
         """Return a line that tells the user which step is saved, or [] if the job has no head. Also set
@@ -744,7 +726,7 @@ class LaunchedJob:
             return []
         run = folder_of(self._checkpoints, head.chain[0].lineage)
         with contextlib.suppress(OSError, ConfigError):
-            head = within(JOIN_S, partial(with_unlisted, self._config, head, run))
+            head = within(JOIN_S, partial(with_unlisted, self._view.config, head, run))
         unsaved = saved_step(head) < head.end.step
         # The ranks do this too, but not after sys.exit(0), or if SIGTERM ends them at the last step.
         if self._succeeded() or (head.finished and not unsaved):

@@ -4,7 +4,6 @@ whether the job is new."""
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -16,15 +15,17 @@ from ftruntime.observe import say
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
-from ftruntime.protocol.ids import MemberId, Replica
+from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.record import gone
-from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
+from ftruntime.stores import StoreCallbacks, Where, connect, where
 from ftruntime.stores.durable import LOG
-from ftruntime.wire import Loop, PeerIdentity
+from ftruntime.stores.query import Connect
+from ftruntime.wire import Loop, PeerIdentity, checked_token
 from ftruntime.wire.handshake import is_refusal
 
 from .orders.earlier_stop import REPEAT_S
 from .orders.leader_requests import tell_leader
+from .rules.job_view import JobView
 
 TICK_S: Final = 1.0
 READ_S: Final = 2.0  # for the last look at the store
@@ -36,79 +37,61 @@ class Absences:
     """Tells the store which processes no longer exist, so that the other replicas do not wait for them.
 
     It ends the leases that processes of an earlier launch have left behind, and records each absent replica
-    as ``gone``. While there may be something to do, it checks the store against ``is_over`` and ``absent`` on
-    every tick, so a lost request is repeated.
+    as ``gone``. While there may be something to do, it checks the store against ``job`` on every tick, so a
+    lost request is repeated.
 
-    is_over:   takes a replica and a life number, and returns whether that life has certainly ended
-    absent:    returns the replicas that have no process and must not be waited for
     founds:    whether a store without a head since this launch proves that the job is new. If so, later lives
                are told to create the job. Otherwise only a replica's first life creates one, and all first
                lives may fail before they join
-    runs:      returns whether a life has processes. It may register before ``absent`` knows of that
     """
 
-    def __init__(
-        self,
-        loop: Loop,
-        store: Where,
-        token: bytes,
-        job: str,
-        is_over: Callable[[Replica, int], bool],
-        absent: Callable[[], list[Replica]],
-        founds: bool,
-        runs: Callable[[Replica, int], bool] = lambda replica, life: False,
-    ) -> None:
+    def __init__(self, loop: Loop, at: Connect, job: JobView, founds: bool) -> None:
         self._loop = loop
-        self._is_over = is_over
-        self._absent = absent
-        self._runs = runs
+        self._job = job
         self._leases_are_clean = False
         self._founds = founds
-        self._leaders: dict[Replica, RankEndpoint] = {}
-        self._tell = partial(tell_leader, loop, token, job)
-        callbacks = StoreCallbacks(self._answered, None, self._listed)
-        self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
+        token = checked_token(at.token)
+        self._tell = partial(tell_leader, loop, token, at.job)
+        callbacks = StoreCallbacks(self._answered, None, job.see_leaders)
+        self._client = connect(loop, where(at.store), token, PeerIdentity("launcher", at.job), callbacks)
         loop.soon(self._tick)
 
     def _tick(self) -> None:
         self._loop.after(TICK_S, self._tick)
-        if self._founds or not self._leases_are_clean or self._absent():
+        if self._founds or not self._leases_are_clean or self._job.absent(self._loop.now()):
             self._client.ask(READ, s.Read(linearizable=True))
-
-    def _listed(self, ranks: tuple[RankEndpoint, ...]) -> None:
-        self._leaders |= {rank.replica: rank for rank in ranks if rank.position == 0}
 
     def _found_job(self, view: s.View) -> None:
         """If the job is certainly new, tell its leaders to create it instead of waiting for a stored head."""
         self._founds &= is_empty(view)
         for record in view.records if self._founds else ():
-            leader = self._leaders.get(record.member.replica)
-            if leader is not None and not self._is_over(leader.replica, leader.life):
+            replica = self._job.replicas.get(record.member.replica)
+            leader = replica.leader if replica else None
+            if leader is not None and not self._job.is_over(leader.replica, leader.life):
                 self._tell(leader, "rebuild", lambda refusal: None)
 
     def _answered(self, call: int, view: s.Answer) -> None:
         if not isinstance(view, s.View):
             return
         self._found_job(view)
-        head = view.head
-        stale = [] if head is None else [member for member in view.leased if self._has_ended(head, member)]
+        if (head := view.head) is None:
+            self._leases_are_clean = True
+            return
+        stale = [member for member in view.leased if self._has_ended(head, member)]
         self._leases_are_clean = not stale
         for member in stale:
             self._client.ask(WRITE, s.Expire(member))
-        for replica in self._absent():
-            if (
-                head is not None
-                and head.latest(replica) >= 0
-                and not self._runs(replica, head.latest(replica) - 1)
-            ):
-                record = gone(MemberId(replica, head.latest(replica)))
+        for replica in self._job.absent(self._loop.now()):
+            latest = head.latest(replica)
+            if latest >= 0 and not self._job.runs(replica, latest - 1):  # it may have registered just now
+                record = gone(MemberId(replica, latest))
                 if record not in view.records and record.member not in view.leased:
                     self._client.ask(WRITE, s.Put(record))
 
     def _has_ended(self, head: Head, member: MemberId) -> bool:
         """Return whether the life ``member`` has certainly ended. A life's incarnation is its number plus one
         (``registry.register``)."""
-        return not head.current(member) or self._is_over(member.replica, member.incarnation - 1)
+        return not head.current(member) or self._job.is_over(member.replica, member.incarnation - 1)
 
     def close(self) -> None:
         self._client.close()

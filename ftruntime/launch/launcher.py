@@ -22,7 +22,6 @@ from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Condition, Vitals
-from ftruntime.limits import hang_seconds, notice_seconds
 from ftruntime.observe import Report, inform, say, say_error
 from ftruntime.observe.holdup import Activity, prompt_line
 from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, spares_report
@@ -35,7 +34,7 @@ from ftruntime.protocol.leaving import GROWS
 from ftruntime.protocol.steering import stop
 from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.step_count import StepCount
-from ftruntime.stores import RankEndpoint, StoreCallbacks, Where, connect
+from ftruntime.stores import StoreCallbacks, Where, connect
 from ftruntime.wire import Loop, PeerIdentity, Timer
 
 from ._history import HistoryKeeper
@@ -50,19 +49,18 @@ from .ranks.processes import KILL_S, Hosts, Process, ThisMachine, kill_all, rank
 from .rules._diagnosis import Diagnosis, Evidence, diagnose
 from .rules.blame import Charge, describe_exit, explained, with_remedy
 from .rules.gpu_loss import GpuLoss
+from .rules.job_view import JobView, ReplicaView
 from .rules.life_end import Cause, Ended, LifeEnd
 from .rules.stalls import POLL_S
-from .rules.supervisor import ALIVE, Backoff, Blame, Limits, Supervisor, Verdict
+from .rules.supervisor import ALIVE, Blame, Verdict
 from .rules.supervisor import FINAL as FINAL
 from .rules.supervisor import ProcessState as ProcessState
 
-REST_S = 1.0  # before the second restart in a row
 DRAIN_S = 1.0  # time for the last requests to reach the store
 RETRY_S = 0.5  # interval between attempts to get hosts
 REPEAT_S = 10.0  # interval between messages about a replica that waits for hosts
 REPORT_S = 1.0  # interval between checks whether the store has all reports
 ACCOUNT_S = 30.0  # interval between writes of the lost time
-COMMIT_S = 10.0  # a replica is alive if it has committed within this time, or within two steps
 GROW_S = 1.0  # interval between checks for repaired GPUs
 VERDICT_S = 0.5  # time for the rank whose GPU is lost to exit, if a peer has exited first
 STATE_WORDS = {state: state.value for state in ProcessState} | {
@@ -75,23 +73,16 @@ Spawn = Callable[[Replica, Position, int], Process]
 class _Replica:
     """Holds the processes of one replica. ``status`` is the supervisor's view of it."""
 
-    def __init__(self, number: Replica, life: int, supervisor: Supervisor) -> None:
-        self.number = number
-        self.life = life
-        self.counted = life  # the number of its lives on disk
-        self.status = supervisor[number]
+    def __init__(self, view: ReplicaView) -> None:
+        self.view = view
+        self.number = view.number
+        self.counted = view.life  # the number of its lives on disk
+        self.status = view.status
         self.processes: dict[Position, Process] = {}
         self.running: set[Position] = set()
         self.failed: dict[Position, int] = {}  # statuses of the ranks that failed before the rest were killed
-        self.leader: RankEndpoint | None = None
         self.rest: Timer | None = None  # starts it after its backoff
-        self.waiting = ""  # why it cannot start
-        self.prompt = ""  # names its rank at a debugger's prompt
-        self.is_optional = False  # it waits for hosts that the job can do without
-        self.failed_at = 0.0  # Unix time of the newest failure
         self.warn_at = 0.0  # when that is reported next
-        self.reason = ""  # for its last end, also a planned one
-        self.ordered: LifeEnd | None = None  # why its ranks were told to save, until it trains
 
     @property
     def state(self) -> ProcessState:
@@ -101,39 +92,29 @@ class _Replica:
 class Launcher:
     """Runs ``replicas`` of ``ranks`` processes each, which ``spawn(replica, position, life)`` starts.
 
-    rest_s:   the delay before a restart; it doubles for each short life in a row, up to ``longest_s``.
-              With None, the first restart is immediate and later delays begin at one second
     folder:   where the number of lives is stored, so that a restarted launcher continues the count
     journal:  receives the "crash" and "exit" entries; without a journal they are not written
     changed:  is called with a replica whenever its state has changed
-    tries:    how many lives may fail right after their start, or without progress, before the replica is
-              given up; 0 means no limit
     error:    returns the last error that the process at (replica, position) printed, or ""
     hosts:    where the processes run; by default on this machine
     gpu_loss: lets replicas shrink; without it, a replica always starts with all ranks
     prepare:  is given a callback, and calls it once ``spawn`` can be used
     failure, start_note:  return a rank's failure record, and its note on a slow start (``blame.RankEnd``)
     steps:    returns the optimizer steps of a replica's newest life, if that has no Trainer
-    max_restarts:  a replica is given up at the next failure after so many
-    limits:   all limits of the restart policy, in place of ``tries`` and ``max_restarts``
     vitals, order_stop:  return whether a replica's ranks advance, and tell those that seem to hang to save
     """
 
     def __init__(
         self,
         loop: Loop,
-        replicas: list[Replica],
-        ranks: int,
+        view: JobView,
         spawn: Spawn,
         store: Where,
         token: bytes,
         job: str,
         folder: Path,
-        rest_s: float | None = 1.0,
-        longest_s: float = 300.0,
         journal: Journal | None = None,
         changed: Callable[[Replica], object] = lambda replica: None,
-        tries: int = 0,
         error: Callable[[Replica, Position], str] = lambda replica, position: "",
         hosts: Hosts | None = None,
         gpu_loss: GpuLoss | None = None,
@@ -141,14 +122,13 @@ class Launcher:
         prepare: Callable[[Callable[[], object]], object] = lambda then: then(),
         start_note: Callable[[Replica, Position], Activity | None] = lambda replica, position: None,
         steps: Callable[[Replica], StepCount] = lambda replica: StepCount(),
-        max_restarts: int | None = None,
-        limits: Limits | None = None,
+        joined: Callable[[], object] = lambda: None,
         vitals: Callable[[Replica], Vitals] = lambda replica: Vitals(),
         order_stop: Callable[[Replica], object] = lambda replica: None,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._loop = loop
-        self._ranks = ranks
+        self._view = view
         self._spawn = spawn
         self._folder = folder
         self._journal = journal
@@ -162,26 +142,21 @@ class Launcher:
         self._vitals = vitals
         self._start_note = start_note
         self._order_stop = order_stop
-        self._has_given_notice = False
-        delay_s = REST_S if rest_s is None else rest_s
-        backoff = Backoff(delay_s, delay_s, longest_s, first_is_free=rest_s is None)
-        limits = limits or Limits(tries, max_restarts, hang_seconds(), notice_seconds())
-        self.supervisor = Supervisor(replicas, backoff, limits)
+        self._joined = joined
+        self.supervisor = view.supervisor
         self._stall_note = StallNote(folder, self.supervisor.stalls)
-        self._replicas = {r: _Replica(r, self._lives_before(r), self.supervisor) for r in replicas}
+        for replica in view:
+            replica.life = self._lives_before(replica.number)
+        self._replicas = {replica.number: _Replica(replica) for replica in view}
         self._calls = 0
-        self.head: Head | None = None
         self.lost_time = LostTime(folder, loop.now())
         self._monitoring = Monitoring()
         self.history = HistoryKeeper(folder, self._monitoring.log)
         self.history.begin_launch(self.lost_time.earlier.until, self.lost_time.earlier.step)
         self._withdrawals: dict[Blame, Callable[[], None]] = {}
-        self.on_first_join: Callable[[], object] | None = None  # called when the first replica has a lease
-        self.min_replicas = len(replicas)  # while so many have hosts, it is no problem that others lack them
-        self._leased: set[MemberId] = set()
         self.earlier_stop: EarlierStop = EarlierStop(loop, self._ask, lambda: self._client.reason)
         self._store_outages = StoreOutages(loop, self._ask, self.lost_time)
-        callbacks = StoreCallbacks(self._answered, self._watched, self._found_leaders)
+        callbacks = StoreCallbacks(self._answered, self._watched, view.see_leaders)
         self._client = connect(loop, store, token, PeerIdentity("launcher", job), callbacks)
         self._store_has_reports = False
         self._spares: tuple[list[str], dict[str, str]] | None = None
@@ -197,66 +172,15 @@ class Launcher:
 
     # -- queries -------------------------------------------------------------------------------
 
-    def state(self, number: Replica) -> ProcessState:
-        return self._replicas[number].state
-
-    def life(self, number: Replica) -> int:
-        return self._replicas[number].life
-
-    def missing(self, number: Replica) -> tuple[Position, ...]:
-        return self.supervisor[number].missing
-
-    def growing(self, number: Replica) -> bool:
-        return self.supervisor[number].growing
-
-    def failed_at(self, number: Replica) -> float:
-        """Return the Unix time of the replica's last failure, or 0 if it has not failed."""
-        return self._replicas[number].failed_at
-
-    def reason(self, number: Replica) -> str:
-        """Return the cause of the replica's last failure, or "" if it has not failed."""
-        return self._replicas[number].reason
-
     def pid(self, number: Replica, position: Position) -> int:
         """Return the process id of a rank. Raises KeyError while the rank is not running."""
         return self._replicas[number].processes[position].pid
 
-    def incarnation(self, number: Replica) -> int:
-        """Return the incarnation of the replica's present life, or 0 while that has not registered."""
-        if self.head is None or number >= len(self.head.incarnations):  # relaunched with more replicas
-            return 0
-        incarnation, nonce = self.head.incarnations[number]
-        return incarnation if nonce.startswith(f"{number}/{self._replicas[number].life}/") else 0
-
-    def commits(self, number: Replica) -> bool:
-        """Return whether the replica has contributed to a recent commit, and trains on."""
-        member = MemberId(number, self.incarnation(number))
-        head, clock = self.head, self.lost_time
-        is_recent = self._loop.now() - clock.committed_s < max(COMMIT_S, 2 * clock.stalls.expected)
-        # The time is not enough: after a pause in the first steps, the expected step is as long as the pause.
-        trains_on = self.supervisor[number].is_leased and self.contributes(number)
-        return head is not None and is_recent and member in head.end.contributors and trains_on
-
-    def contributes(self, number: Replica) -> bool:
-        """Return whether the replica is a contributor of the open round, and so holds the newest state."""
-        member = MemberId(number, self.incarnation(number))
-        return self.head is not None and member in self.head.plan.contributors
-
-    def has_returned(self, number: Replica) -> bool:
-        """Return whether a life whose hosts were given up is back at the store, with the only copy of the
-        newest step. After an outage it can commit before its nodes hear that it has ended."""
-        head, replica = self.head, self._replicas.get(number)
-        if head is None or replica is None or replica.status.registered or head.stored(head.end.lineage):
-            return False
-        holders = {*head.end.contributors, *head.plan.contributors}
-        is_sole = bool(head.end.contributors) and all(member.replica == number for member in holders)
-        return is_sole and all(member in self._leased and head.current(member) for member in holders)
-
     @property
     def step(self) -> Step:
         """The job's step. While no start has shown one, it is the last that is known."""
-        if self.head is not None:
-            return self.head.end.step
+        if self._view.head is not None:
+            return self._view.head.end.step
         supervisor = self.supervisor
         return supervisor.script.count.step or supervisor.progress.highest or self.lost_time.earlier.step
 
@@ -268,7 +192,7 @@ class Launcher:
 
     def _count(self, replica: _Replica) -> None:
         """Write the replica's start count to disk before it starts, so that no two lives share a number."""
-        lives = replica.life + 1
+        lives = replica.view.life + 1
 
         def write() -> None:
             durable(self._folder / f"replica-{replica.number}.lives", str(lives).encode())
@@ -295,7 +219,7 @@ class Launcher:
         if not self.supervisor.may_start(replica.number):
             return
         number = replica.number
-        if replica.is_optional and self.supervisor.is_needless(number):
+        if replica.view.is_optional and self.supervisor.is_needless(number):
             self._wait_for_hosts(replica)  # it must not run the script again on the hosts of a finished one
             return
         missing: tuple[Position, ...] = ()
@@ -305,18 +229,18 @@ class Launcher:
             may_pad = not replica.status.shrunk_failures
             missing = loss.missing(number, is_first, self.supervisor.shrink_refusal(number), may_pad)
             lost = loss.lost
-        replica.waiting = self._hosts.reserve(number, missing, lost)
+        replica.view.waiting = self._hosts.reserve(number, missing, lost)
         problem = None
         try:
-            if replica.waiting:
+            if replica.view.waiting:
                 self.supervisor.lacks_hosts(number, self._loop.now())
             else:
                 self._count(replica)
         except TimeoutError as stall:  # no failure of the replica, which would be given up after a few
-            replica.waiting = f"waits for {self._folder}: {stall}"
+            replica.view.waiting = f"waits for {self._folder}: {stall}"
         except OSError as error:
             problem = error
-        if replica.waiting:
+        if replica.view.waiting:
             self._wait_for_hosts(replica)
         else:
             self._begin_life(replica, missing, problem)
@@ -325,10 +249,10 @@ class Launcher:
         """Start the processes on the hosts that have just been reserved, unless there is a ``problem``."""
         number = replica.number
         self.supervisor.started(number, self._loop.now(), missing)
-        replica.is_optional = False
+        replica.view.is_optional = False
         try:
-            for position in [] if problem else sorted(set(range(self._ranks)) - set(missing)):
-                self._watch(replica, position, self._spawn(number, position, replica.life))
+            for position in [] if problem else sorted(set(range(self._view.ranks)) - set(missing)):
+                self._watch(replica, position, self._spawn(number, position, replica.view.life))
         except OSError as error:
             problem = error
         if problem is None:
@@ -340,21 +264,25 @@ class Launcher:
     def _wait_for_hosts(self, replica: _Replica) -> None:
         self.supervisor.placed(replica.number)
         if (verdict := self.supervisor.stop_waiting(replica.number, self._loop.now())) is not None:
-            replica.waiting = ""
+            replica.view.waiting = ""
             if verdict.state is not ProcessState.DONE:
-                replica.reason = verdict.reason
+                replica.view.reason = verdict.reason
                 self._record(replica, Diagnosis(FailureCause.NOT_STARTED))
             self._state_changed(replica)
             return
         # With --replicas MIN:MAX it is said once that a replica has no hosts, and otherwise again and again.
-        is_optional = sum(not other.waiting for other in self._replicas.values()) >= self.min_replicas
-        if replica.is_optional != is_optional or (not is_optional and self._loop.now() >= replica.warn_at):
-            replica.is_optional = is_optional
+        is_optional = sum(not other.view.waiting for other in self._replicas.values()) >= (
+            self._view.min_replicas or len(self._replicas)
+        )
+        if replica.view.is_optional != is_optional or (
+            not is_optional and self._loop.now() >= replica.warn_at
+        ):
+            replica.view.is_optional = is_optional
             replica.warn_at = self._loop.now() + REPEAT_S
-            say(f"replica {replica.number} {replica.waiting}")
+            say(f"replica {replica.number} {replica.view.waiting}")
             self._publish(replica)
-        life = replica.life
-        self._loop.after(RETRY_S, lambda: self._start(replica) if replica.life == life else None)
+        life = replica.view.life
+        self._loop.after(RETRY_S, lambda: self._start(replica) if replica.view.life == life else None)
 
     def revive(self, number: Replica) -> str:
         """Restart a replica that the launcher had abandoned, and reset its failure counts. Return "" on
@@ -366,7 +294,7 @@ class Launcher:
             return "the job is ending"
         if not self.supervisor.revive(number):
             return f"replica {number} is {STATE_WORDS[replica.state]}, and needs no reviving"
-        replica.life += 1
+        replica.view.life += 1
         self._state_changed(replica)
         self._start(replica)
         return ""
@@ -374,13 +302,13 @@ class Launcher:
     def adopt(self, number: Replica, life: int, processes: dict[Position, Process]) -> bool:
         """Take over ranks that an earlier launcher started. Returns False if they are not the newest life."""
         replica = self._replicas.get(number)
-        if replica is None or replica.status.started_s is not None or replica.life != life + 1:
+        if replica is None or replica.status.started_s is not None or replica.view.life != life + 1:
             return False
         if replica.state is not ProcessState.RESTING:
             return False
-        replica.life = life
-        replica.waiting = ""
-        missing = tuple(position for position in range(self._ranks) if position not in processes)
+        replica.view.life = life
+        replica.view.waiting = ""
+        missing = tuple(position for position in range(self._view.ranks) if position not in processes)
         self.supervisor.started(number, self._loop.now(), missing)
         self.supervisor.stalls.adopted(number)
         for position, process in processes.items():
@@ -390,7 +318,7 @@ class Launcher:
 
     def _watch(self, replica: _Replica, position: Position, process: Process) -> None:
         replica.processes[position] = process
-        self._hosts.watch(process, partial(self._exited, replica, replica.life, position))
+        self._hosts.watch(process, partial(self._exited, replica, replica.view.life, position))
         replica.running.add(position)
 
     def _grow(self, loss: GpuLoss) -> None:
@@ -398,11 +326,11 @@ class Launcher:
         self._loop.after(GROW_S, partial(self._grow, loss))
         supervisor = self.supervisor
         for number, replica in self._replicas.items():
-            leader = replica.leader
+            leader = replica.view.leader
             if (
                 self.supervisor.is_ending
                 or leader is None
-                or leader.life != replica.life
+                or leader.life != replica.view.life
                 or not supervisor.may_grow(number)
             ):
                 continue
@@ -420,7 +348,7 @@ class Launcher:
     def _exited(self, replica: _Replica, life: int, position: Position) -> None:
         """Record a rank's exit, and end the life if that rank failed or was the last. Only the first failure
         and the last exit need a look at all ranks, of which there may be thousands."""
-        if life != replica.life or replica.state not in ALIVE:
+        if life != replica.view.life or replica.state not in ALIVE:
             return
         replica.running.discard(position)
         status = replica.processes[position].poll()
@@ -435,7 +363,7 @@ class Launcher:
                 self._loop.after(VERDICT_S, partial(self._verdict_is_due, replica, life))
 
     def _verdict_is_due(self, replica: _Replica, life: int) -> None:
-        if (replica.life, replica.state) == (life, ProcessState.RUNNING):
+        if (replica.view.life, replica.state) == (life, ProcessState.RUNNING):
             self._ended(replica)
 
     def _ended(self, replica: _Replica) -> None:
@@ -460,12 +388,12 @@ class Launcher:
         if set(failed.values()) == {AGAIN}:  # at the full limit, a rank's watchdog ends it with that status
             return error.status != AGAIN
         number = replica.number
-        return not self.incarnation(number) and self._inquest.have_timed_out(number, failed, error)
+        return not self._view.incarnation(number) and self._inquest.have_timed_out(number, failed, error)
 
     def _diagnose(self, replica: _Replica) -> LifeEnd:
         """Log the crashes of the replica's ranks, and return a ``LifeEnd`` that says why it failed."""
         number = replica.number
-        incarnation = self.incarnation(number)
+        incarnation = self._view.incarnation(number)
         for position, status in replica.failed.items():
             if status not in (AGAIN, FOR_GOOD):
                 self._log("crash", number, incarnation, position, describe_exit(status))
@@ -508,7 +436,7 @@ class Launcher:
         once they have all exited."""
         for other in self._replicas.values():  # the verdict also depends on whether the others have joined
             self._report_progress(other)
-        replica.failed_at = time.time()
+        replica.view.failed_at = time.time()
         self.lost_time.stalls.fault(self._loop.now())
         verdict = self.supervisor.failed(replica.number, end, self._loop.now())
         if end.how in (Ended.KILLED, Ended.HUNG) and not self.supervisor.is_ending:  # no rank can say it
@@ -518,14 +446,14 @@ class Launcher:
                 verdict.bad_node, f"replica {replica.number} keeps failing there: {end.reason}"
             )
         if not verdict.grace_s:
-            self._kill(replica, replica.life)
+            self._kill(replica, replica.view.life)
             return
-        if not self._has_given_notice:
+        if not self._view.has_given_notice:
             self._hosts.interrupt(replica.number, signal.SIGTERM)
-        self._loop.after(verdict.grace_s, partial(self._kill, replica, replica.life))
+        self._loop.after(verdict.grace_s, partial(self._kill, replica, replica.view.life))
 
     def _kill(self, replica: _Replica, life: int) -> None:
-        if replica.life == life:
+        if replica.view.life == life:
             for process in replica.processes.values():
                 process.kill()
             self._loop.after(KILL_S, lambda: self._check_killed(replica, life))
@@ -534,7 +462,7 @@ class Launcher:
         """Tell the supervisor that a running replica has joined the job, or else how far its script is."""
         if replica.state is not ProcessState.RUNNING:
             return
-        if incarnation := self.incarnation(replica.number):
+        if incarnation := self._view.incarnation(replica.number):
             self.supervisor.registered(replica.number, incarnation)
         else:
             self.supervisor.see_steps(replica.number, self._steps(replica.number))
@@ -542,7 +470,8 @@ class Launcher:
     def _withdraw_blames(self, passed: Step | None = None) -> None:
         """Stop blaming the hosts that the supervisor acquits, now that the job has ``passed`` a step."""
         if self._withdrawals:
-            nodes = {node for n in filter(self.commits, self._replicas) for node in self._hosts.nodes_of(n)}
+            training = (n for n in self._replicas if self._view.commits(n, self._loop.now()))
+            nodes = {node for n in training for node in self._hosts.nodes_of(n)}
             for blame in self.supervisor.acquit(passed, nodes):
                 self._withdrawals[blame]()
             self._withdrawals = {blame: self._withdrawals[blame] for blame in self.supervisor.blames}
@@ -550,7 +479,7 @@ class Launcher:
     def _check_killed(self, replica: _Replica, life: int) -> None:
         """Poll killed processes whose exit was not reported. Such a process may hang in the kernel, or there
         may have been no file descriptor left to watch it."""
-        if (replica.life, replica.state) != (life, ProcessState.ENDING):
+        if (replica.view.life, replica.state) != (life, ProcessState.ENDING):
             return
         there = [str(process.pid) for process in replica.processes.values() if process.poll() is None]
         if there:
@@ -571,39 +500,39 @@ class Launcher:
         if verdict.state is not ProcessState.DONE and replica.processes and not has_left:
             verdict, found = self._charge(replica, verdict)
         elif verdict.state is ProcessState.DONE and life.end is not None:
-            self._log("hangs", number, self.incarnation(number), life.end.culprit or 0)
+            self._log("hangs", number, self._view.incarnation(number), life.end.culprit or 0)
         restarts = verdict.state is ProcessState.RESTING
         if verdict.state is not ProcessState.DONE:  # what a script has left running may be an upload
             self._hosts.sweep(number, lambda: None)  # frees the GPUs even if no further life follows
-        incarnation = self.incarnation(number)
+        incarnation = self._view.incarnation(number)
         self.end_lease(number)
         if life.end is not None:
-            replica.reason = verdict.reason
+            replica.view.reason = verdict.reason
             self._note_end(replica, life.end, found)
         self._log("exit", number, incarnation, verdict.reason, restarts)
         self._withdraw_blames()
         replica.processes.clear()
         replica.running.clear()
         replica.failed = {}
-        replica.ordered = None
+        replica.view.ordered = None
         replica.warn_at = 0.0
-        replica.prompt = ""
+        replica.view.prompt = ""
         if restarts:
-            replica.life += 1
+            replica.view.life += 1
             rest_s = self.supervisor.next_rest_s(number, self._loop.now())
             replica.rest = self._loop.after(rest_s, partial(self._end_rest, replica))
         self._state_changed(replica)
 
     def end_lease(self, number: Replica) -> None:
         """End the lease of the replica's present life, whose processes must be gone."""
-        if incarnation := self.incarnation(number):
+        if incarnation := self._view.incarnation(number):
             self._ask(s.Expire(MemberId(number, incarnation)))
 
     def _charge(self, replica: _Replica, verdict: Verdict) -> tuple[Verdict, Charge]:
         """Record a replica's failure against the hosts that caused it. Return the restart decision
         ``verdict``, with a more precise reason if the diagnosis found one, and the ranks at fault."""
         number = replica.number
-        incarnation = self.incarnation(number)
+        incarnation = self._view.incarnation(number)
         stepped = self.supervisor.script.count.step > 0
         found = self._inquest.charge(number, replica.processes, replica.failed, bool(incarnation), stepped)
         if (end := replica.status.life.end) and end.culprit is not None and found.cause != "hardware":
@@ -624,10 +553,10 @@ class Launcher:
         number, life = replica.number, replica.status.life
         was_asked = life.announced is Cause.PREEMPTED
         loss = self._hosts.host_loss(number)
-        ordered = replica.ordered if replica.status.life.cause is Cause.STALLED else None
+        ordered = replica.view.ordered if replica.status.life.cause is Cause.STALLED else None
         diagnosis = diagnose(Evidence(end, replica.failed, found, loss, ordered, was_asked))
         may_still_run = bool(self._hosts.given_up(number))
-        self._log("cause", number, self.incarnation(number), diagnosis.code.value, may_still_run)
+        self._log("cause", number, self._view.incarnation(number), diagnosis.code.value, may_still_run)
         if life.cause is Cause.JOB_ENDS and not life.incarnation:
             return  # a script without a Trainer may answer the launcher's signal with any status
         # One record of the whole job stands for the replicas that leave with it.
@@ -643,7 +572,7 @@ class Launcher:
         elif self.supervisor.may_start(replica.number):
             outcome = "restarted"
         # The reason for giving a replica up says more.
-        reason = diagnosis.reason if diagnosis.reason and outcome != "given_up" else replica.reason
+        reason = diagnosis.reason if diagnosis.reason and outcome != "given_up" else replica.view.reason
         hosts = (self._inquest.host_of(replica.number, position) for position in diagnosis.positions)
         failure = JobFailure(
             time.time(),
@@ -651,7 +580,7 @@ class Launcher:
             diagnosis.code,
             reason,
             outcome,
-            restart=replica.life,
+            restart=replica.view.life,
             step=self.step,
             ranks=tuple(map(rank_of, diagnosis.positions)),
             hosts=tuple(dict.fromkeys(hosts)),
@@ -673,10 +602,10 @@ class Launcher:
         report = Report(
             "launcher",
             replica.number,
-            replica.life + 1,
+            replica.view.life + 1,
             time.time(),
             replica.state.value,
-            waiting="" if replica.is_optional else replica.waiting or replica.prompt,
+            waiting="" if replica.view.is_optional else replica.view.waiting or replica.view.prompt,
             hosts=tuple(nodes[:HOSTS]),
             host_count=len(nodes),
             records=self.history.latest(replica.number),
@@ -704,8 +633,14 @@ class Launcher:
     def _publish_job(self) -> None:
         now = self._loop.now()
         totals = self.lost_time.totals(now)
-        phase = "" if not self.supervisor.script.is_plain else STOPPED if self._has_given_notice else PLAIN
-        loop = "" if self.head and self.head.finished else short(self.supervisor.progress.crash_loop(now))
+        phase = (
+            "" if not self.supervisor.script.is_plain else STOPPED if self._view.has_given_notice else PLAIN
+        )
+        loop = (
+            ""
+            if self._view.head and self._view.head.finished
+            else short(self.supervisor.progress.crash_loop(now))
+        )
         save = self.history.current.newest_save
         report = Report(
             JOB,
@@ -724,11 +659,13 @@ class Launcher:
         self._client.publish(fitted(report))
 
     def _show_metrics(self) -> None:
-        running = [number for number in self._replicas if self.state(number) is ProcessState.RUNNING]
+        running = [number for number in self._replicas if self._view[number].state is ProcessState.RUNNING]
         totals = None
-        if self.head is not None or self.lost_time.earlier.steps:  # only a Trainer's job has either
-            members = set(self.head.plan.contributors if self.head else ())
-            running = [number for number in running if MemberId(number, self.incarnation(number)) in members]
+        if self._view.head is not None or self.lost_time.earlier.steps:  # only a Trainer's job has either
+            members = set(self._view.head.plan.contributors if self._view.head else ())
+            running = [
+                number for number in running if MemberId(number, self._view.incarnation(number)) in members
+            ]
             totals = self.lost_time.totals(self._loop.now())
         history = self.history.current
         self._monitoring.show(Snapshot(self.step, len(self._replicas), len(running), history, totals))
@@ -741,7 +678,7 @@ class Launcher:
         """Send SIGTERM to all ranks, so that each replica exits, after saving its state if no other has it.
         A script without a Trainer gets the signal ``number``. ``close`` kills the processes that remain."""
         self.supervisor.end_job()
-        self._has_given_notice = True
+        self._view.has_given_notice = True
         for replica in self._replicas.values():
             self._report_progress(replica)
             if self.supervisor.script.is_plain:
@@ -752,11 +689,6 @@ class Launcher:
             for process in replica.processes.values():
                 if process.poll() is None:
                     process.terminate()
-
-    @property
-    def busy(self) -> bool:
-        """Whether any replica has processes."""
-        return any(replica.state in ALIVE for replica in self._replicas.values())
 
     def close(self) -> None:
         """Kill all remaining processes, and disconnect from the store."""
@@ -781,8 +713,8 @@ class Launcher:
     def _watched(self, change: s.Change) -> None:
         if isinstance(change, s.HeadChanged):
             self._store_outages.heard()
-            before = self.head
-            self.head = change.head
+            before = self._view.head
+            self._view.head = change.head
             self.history.see(change.head)
             for replica in self._replicas.values():
                 self._report_progress(replica)
@@ -791,28 +723,25 @@ class Launcher:
             self._stall_note.update()
             if before is not None:
                 self.lost_time.see(before, change.head, self._loop.now())
+            self._view.see_commit(self.lost_time.committed_s, self.lost_time.stalls.expected)
+            if before is not None:
                 if change.head.end.step > before.end.step:
                     self._withdraw_blames(passed=before.end.step)
                     for member in change.head.end.contributors:
                         if member.replica in self._replicas:
-                            self._replicas[member.replica].ordered = None
+                            self._replicas[member.replica].view.ordered = None
                 self._follow_orders(before, change.head)
             if step := self.history.current.lost_stop:  # at each head, since a commit may come first
                 with contextlib.suppress(ConfigError):
                     told = stop(change.head, step if step > change.head.end.step else None)
                     self._ask(s.Cas(*change.head.order, told))
-        elif isinstance(change, s.LeaseChanged) and change.member.replica in self._replicas:
-            self._lease_changed(self._replicas[change.member.replica], change)
         elif isinstance(change, s.RecordChanged):
-            number, incarnation = change.record.member.replica, change.record.member.incarnation
-            if number in self._replicas and 0 < incarnation == self.incarnation(number):
-                record = change.record
-                if record.leaving or record.growing:
-                    self.supervisor.announced(number, Cause.PLANNED if record.growing else Cause.PREEMPTED)
-                self.supervisor.holds(number, record.held.lineage)
-                self.supervisor.paused(number, bool(record.paused))
-                if record.done:
-                    self.supervisor.left_loop(number)
+            self._view.see_record(change)
+        elif isinstance(change, s.LeaseChanged) and self._view.see_lease(change):
+            self._joined()
+            replica = self._replicas[change.member.replica]
+            if self._gpu_loss and replica.state is ProcessState.RUNNING and not replica.status.missing:
+                self._gpu_loss.whole_life_joined(replica.number)
 
     def _follow_orders(self, before: Head, head: Head) -> None:
         """Restart the abandoned replicas that an operator names in ``head``, and print a new order to
@@ -825,23 +754,6 @@ class Launcher:
                 if refusal := self.revive(number):
                     say(f"replica {number} is not revived: {refusal}")
 
-    def _found_leaders(self, ranks: tuple[RankEndpoint, ...]) -> None:
-        for rank in ranks:
-            if rank.position == 0 and rank.replica in self._replicas:
-                self._replicas[rank.replica].leader = rank
-
-    def _lease_changed(self, replica: _Replica, change: s.LeaseChanged) -> None:
-        (self._leased.add if change.live else self._leased.discard)(change.member)
-        if change.member.incarnation != self.incarnation(replica.number):
-            return
-        if change.live and self.on_first_join is not None:
-            self.on_first_join()
-            self.on_first_join = None
-        whole = replica.state is ProcessState.RUNNING and not replica.status.missing
-        if self._gpu_loss and change.live and whole:
-            self._gpu_loss.whole_life_joined(replica.number)
-        self.supervisor.leased(replica.number, change.live)
-
     def _end_stuck_lives(self) -> None:
         self._loop.after(POLL_S, self._end_stuck_lives)
         for number, replica in self._replicas.items():
@@ -849,15 +761,15 @@ class Launcher:
                 continue
             vitals = self._vitals(number)
             self._publish_prompt(replica, vitals)
-            if vitals.condition is Condition.UNREACHABLE and self.contributes(number):
+            if vitals.condition is Condition.UNREACHABLE and self._view.contributes(number):
                 self.lost_time.lacked_store(self._loop.now() - POLL_S, self._loop.now())
             if self.supervisor.needs_lease(number, vitals):
-                self._ask(s.Renew(MemberId(number, self.incarnation(number)), Timeouts().lease))
+                self._ask(s.Renew(MemberId(number, self._view.incarnation(number)), Timeouts().lease))
             if (stuck := self.supervisor.poll(number, vitals, self._client.up)) is None:
                 continue
             end = LifeEnd(stuck.reason, Ended.HUNG, culprit=stuck.culprit, code=stuck.code, limit=stuck.limit)
             if stuck.can_save:
-                replica.ordered = end
+                replica.view.ordered = end
                 self._order_stop(number)
             else:
                 self._end_overdue(replica, end)
@@ -867,10 +779,10 @@ class Launcher:
         line = ""
         if vitals.condition is Condition.DEBUGGED and not vitals.round_s:
             note = self._start_note(replica.number, vitals.position)
-            line = prompt_line(vitals.position, note.place) if note else replica.prompt
+            line = prompt_line(vitals.position, note.place) if note else replica.view.prompt
             line = line or prompt_line(vitals.position, "")
-        if line != replica.prompt:
-            replica.prompt = line
+        if line != replica.view.prompt:
+            replica.view.prompt = line
             self._publish(replica)
 
     def _end_hung_lives(self) -> None:
@@ -880,7 +792,10 @@ class Launcher:
             if replica.state is not ProcessState.RUNNING:
                 continue
             self._report_progress(replica)
-            if replica.status.is_leased and MemberId(number, self.incarnation(number)) not in self._leased:
+            if (
+                replica.status.is_leased
+                and MemberId(number, self._view.incarnation(number)) not in self._view.leased
+            ):
                 supervisor.leased(number, False)  # an adopted life may have lost it before
             works = supervisor.may_be_idle(number) and self._hosts.computes(number)
             if (end := supervisor.look(number, works, self._client.up)) is not None:

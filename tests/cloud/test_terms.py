@@ -24,6 +24,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.resume.first_checkpoint import first_checkpoint
 from ftruntime.stores import EmbeddedStore, StoreCallbacks, connect, where
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
+from tests.driver.launchers import view_of
 from tests.stores.served import TOKEN
 from tests.wire.pair import turn_until
 
@@ -138,7 +139,9 @@ def pool_of(loop, folder, term, port=0, **more):
     job = JobSpec("job", 1, 2, 2, "", str(folder), "", False, checkpoints="s3://a/b", job_id="id", **more)
     who = PeerIdentity("launcher", "job", life=term, lane="first id")
     return contextlib.closing(
-        NodePool(loop, Endpoint("127.0.0.1", port), TOKEN.encode(), job, 0, None, identity=who)
+        NodePool(
+            loop, Endpoint("127.0.0.1", port), TOKEN.encode(), job, 0, view_of([0], 2), None, identity=who
+        )
     )
 
 

@@ -25,10 +25,10 @@ from typing import Any
 import msgspec
 
 from faultinject.fuzz.settings import OF_A_TRAINER
-from ftruntime.launch import Launcher
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts, check
 from ftruntime.stores import Where
 from ftruntime.wire import Endpoint, Loop
+from tests.driver.launchers import BareLauncher, local_launcher, view_of
 from tests.processes import Processes
 
 HERE = Path(__file__).resolve().parent
@@ -221,16 +221,14 @@ class Ours(Job):
         self._at = f"{host}:{port}"
         self._loop = Loop()
         self._where = Where((Endpoint(host, int(port)),))
-        self._launchers: list[Launcher] = []
+        self._launchers: list[BareLauncher] = []
         self._launch([replica for replica in range(shape.replicas) if replica not in shape.late])
 
     def _launch(self, replicas: list[int]) -> None:
+        view = view_of(replicas, 1, self.shape.rest_s, 300.0)
         self._launchers.append(
-            Launcher(
-                self._loop, replicas, 1, self._spawn, self._where, self._token.encode(), "job",
-                self.folder / "lives", rest_s=self.shape.rest_s,
-            )
-        )  # fmt: skip
+            local_launcher(self._loop, view, self._spawn, self._where, self._token, self.folder)
+        )
         self.stack.callback(self._launchers[-1].close)
 
     def start(self, replica: int) -> None:

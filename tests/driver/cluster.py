@@ -13,7 +13,6 @@ from conformance.checker.reader import LogReader
 from conformance.journals.run_log import meta_of, state_of
 from ftruntime.driver import Settings
 from ftruntime.driver.journal import Journal
-from ftruntime.launch import Launcher
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts
 from ftruntime.stores import StoreCallbacks, connect
@@ -23,6 +22,7 @@ from tests.wire.pair import turn_until
 
 from .forked_ranks import ForkedRanks
 from .hosts import EmbeddedHost
+from .launchers import local_launcher, view_of
 from .replay import replay
 from .toy import ELEMENTS
 
@@ -85,10 +85,10 @@ class Cluster:
         self._client = connect(
             self.loop, self.where, TOKEN.encode(), PeerIdentity("launcher", config.job), callbacks
         )
-        self.launcher = Launcher(
-            self.loop, list(range(config.replicas)), config.ranks_per_replica, self._spawn, self.where,
-            TOKEN.encode(), config.job, self.folder / "lives", rest_s, 5 * rest_s, self.journal,
-        )  # fmt: skip
+        view = view_of(range(config.replicas), config.ranks_per_replica, rest_s, 5 * rest_s)
+        self.launcher = local_launcher(
+            self.loop, view, self._spawn, self.where, TOKEN, self.folder, config.job, self.journal
+        )
 
     def _watched(self, change):
         if isinstance(change, s.HeadChanged):

@@ -179,7 +179,7 @@ def test_an_idle_spare_gets_the_caches_of_every_stage_once_a_replica_commits(tmp
         put(tmp_path / name, f"graph-of-{name}")
     with running(Site, tmp_path, monkeypatch, "abcde") as site:
         assert not site.pool._nodes["e"].copies
-        site.pool.commits = lambda replica: site.placed(replica) == "ccdd"
+        site.view.commits = lambda replica, now: site.placed(replica) == "ccdd"
         copied = (tmp_path / "e").glob  # a file that is being copied may be renamed before it could be read
         turn_until(site.loop, lambda: {one.name for one in copied("*")} == {"graph-of-c", "graph-of-d"}, 30)
         assert [name for name, joined in site.pool._nodes.items() if joined.copies] == ["e"]

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from ftruntime.launch import ProcessState
+from ftruntime.launch.rules.supervisor import ProcessState
 
 from .cluster import Cluster
 

@@ -41,9 +41,7 @@ class ShrinkingSite(Site):
         """The leaders announce themselves. Returns the replicas that hear from the launcher."""
         told = []
         self.launcher._tell = lambda leader, word, done: told.append(leader.replica)
-        self.launcher._found_leaders(
-            [RankEndpoint(r, 0, self.launcher.life(r), Endpoint("", 1)) for r in (0, 1)]
-        )
+        self.view.see_leaders([RankEndpoint(r, 0, self.launcher.life(r), Endpoint("", 1)) for r in (0, 1)])
         self.wait_out_silence()
         return told
 
@@ -143,7 +141,7 @@ def test_a_job_resumes_without_a_node_once_no_more_are_joining(site, monkeypatch
     site.pool.close()
     site.launcher.close()
     site.nodes["d"]._dial = lambda: None
-    site.start_launcher(site.pool.endpoint, None)
+    site.start_launcher(site.pool.endpoint)
     turn_until(site.loop, lambda: len(site.pool._nodes) == 3 and len(site.started) == 12, 30)
     site.wait_out_silence()
     assert len(site.started) == 12

@@ -39,6 +39,7 @@ from tests.processes import Processes, free_port
 from tests.stores.served import TOKEN
 from tests.wire.pair import turn_until
 
+from .launchers import view_of
 from .test_nodes import Site, running
 
 BROKEN_LINK = FailureRecord(3, "RuntimeError", "CUDA error: uncorrectable NVLink error")
@@ -170,7 +171,7 @@ def cut_off(site, monkeypatch):
         object.__setattr__(part, name, reported)
 
     monkeypatch.setattr(node_pool._Part, "__setattr__", set_as_reported, raising=False)
-    site.pool.contributes = lambda replica: replica == 1
+    site.view.contributes = lambda replica: replica == 1
     return cut_off
 
 
@@ -313,7 +314,9 @@ def test_hosts_that_keep_joining_are_placed_once_and_stored_once_a_tick(tmp_path
     monkeypatch.setattr(node_pool, "place_replica", lambda *given: choices.append(1) or place_replica(*given))
     monkeypatch.setattr(Path, "open", lambda path, *how: opened.append(path.name) or path_open(path, *how))
     job = JobSpec("job", 3, 64, 1, "", str(tmp_path), "", False)
-    pool = node_pool.NodePool(Loop(), Endpoint("127.0.0.1", 0), TOKEN.encode(), job, 0, None)
+    pool = node_pool.NodePool(
+        Loop(), Endpoint("127.0.0.1", 0), TOKEN.encode(), job, 0, view_of(range(3), 64), None
+    )
     with contextlib.closing(pool):
         for host in range(180):
             link = SimpleNamespace(send=lambda frame: None, close=lambda: None)

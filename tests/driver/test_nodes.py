@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from fthsdp.cli import main
 from ftruntime.failure_record import FailureRecord, write_failure
-from ftruntime.launch import Launcher, launcher
+from ftruntime.launch import launcher
 from ftruntime.launch.inquest import Inquest
 from ftruntime.launch.nodes import node, node_pool
 from ftruntime.launch.nodes.node_pool import SILENT_TICKS
@@ -23,6 +23,7 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.store import HeadChanged, LeaseChanged
 from ftruntime.stores import where
 from ftruntime.wire import Endpoint, Loop
+from tests.driver.launchers import BareLauncher, view_of
 from tests.driver.test_job_progress import FIRST
 from tests.stores.served import TOKEN
 from tests.wire.pair import turn_until
@@ -34,21 +35,17 @@ class Site:
     def __init__(self, folder):
         self.loop, self.folder, self.nodes, self.started = Loop(), folder, {}, []
         self.loop.stop = lambda: None  # all share it
-        self.start_launcher(Endpoint("127.0.0.1", 0), None)
+        self.start_launcher(Endpoint("127.0.0.1", 0))
 
-    def start_launcher(self, at, adopt):
+    def start_launcher(self, at, adopts=False):
         spec = JobSpec("job", 2, 4, 2, "127.0.0.1:1", str(self.folder), "", False)
+        self.view = view = view_of([0, 1], 4, adopts=adopts)
         self.pool = pool = node_pool.NodePool(
-            self.loop,
-            at,
-            TOKEN.encode(),
-            spec,
-            0,
-            adopt,
+            self.loop, at, TOKEN.encode(), spec, 0, view, lambda *life: self.launcher.adopt(*life)
         )
-        self.launcher = Launcher(
-            self.loop, [0, 1], 4, pool.spawn, where(spec.store), TOKEN.encode(), "job", self.folder / "lives",
-            0.01, 0.01, error=pool.last_error, hosts=pool, gpu_loss=self.gpu_loss(),
+        self.launcher = BareLauncher(
+            self.loop, view, pool.spawn, where(spec.store), TOKEN.encode(), "job", self.folder / "lives",
+            error=pool.last_error, hosts=pool, gpu_loss=self.gpu_loss(),
             failure=pool.take_failure,
         )  # fmt: skip
 
@@ -160,17 +157,17 @@ def test_a_node_reports_between_the_starts_of_ranks_that_are_slow_to_start(site,
 @pytest.mark.real_time
 def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site):
     turn_until(site.loop, lambda: site.pool._nodes["c"].report.pids)
-    site.pool.commits = lambda replica: True
+    site.view.commits = lambda replica, now: True
     site.mute("c")
     site.wait_out_silence()
     assert len(site.started) == 8, "it is kept while its replica commits"
-    site.pool.commits = lambda replica: False
-    site.pool._grace_s = lambda *facts: 120.0
+    site.view.commits = lambda replica, now: False
+    site.view.supervisor.grace_s = lambda *facts: 120.0
     site.wait_out_silence()
     assert len(site.started) == 8, "and while it may return with the only copy of the state"
-    site.pool._grace_s = lambda *facts: 1.0
+    site.view.supervisor.grace_s = lambda *facts: 1.0
     site.expect("aabb", "eedd")
-    assert not site.launcher.supervisor.progress.open, "a lost host does not count against the job"
+    assert not site.view.supervisor.progress.open, "a lost host does not count against the job"
     assert site.ranks_on("c")
     site.unmute("c")
     turn_until(site.loop, lambda: not site.ranks_on("c"))
@@ -185,10 +182,10 @@ def test_without_a_spare_a_silent_node_is_given_up_only_for_a_preempted_holder(t
         partner = site.ranks_on("d")[0]
         site.mute("c")
         site.nodes["a"].give_notice()
-        site.pool.contributes = lambda replica: replica == 1
+        site.view.contributes = lambda replica: replica == 1
         site.wait_out_silence()
         assert partner.poll() is None, "the preempted replica has nothing to save"
-        site.pool.contributes = lambda replica: True
+        site.view.contributes = lambda replica: True
         turn_until(site.loop, lambda: partner.poll() is not None, 30)
         assert len(site.ranks_on("a")) == 2
 
@@ -197,7 +194,7 @@ def test_without_a_spare_a_silent_node_is_given_up_only_for_a_preempted_holder(t
 def test_a_node_that_is_given_up_as_soon_as_it_is_silent_counts_as_a_lost_host(site, capsys):
     turn_until(site.loop, lambda: site.pool._nodes["c"].report.pids)
     site.wait_out_silence()  # the spare has now been heard for long enough
-    site.pool._grace_s = lambda *facts: 0.0
+    site.view.supervisor.grace_s = lambda *facts: 0.0
     part = site.pool._busy["c"]
     site.mute("c")
     turn_until(site.loop, lambda: part.is_given_up, 30)
@@ -218,7 +215,7 @@ def test_a_dead_node_ends_its_replica_even_without_a_spare(site):
     for name in "ea":
         site.nodes[name]._dial = lambda: None
         site.nodes[name]._connection.lose("it has died")
-    turn_until(site.loop, lambda: site.launcher.supervisor[0].lacks_hosts_since, 30)
+    turn_until(site.loop, lambda: site.view.supervisor[0].lacks_hosts_since, 30)
     assert not site.ranks_on("b") and site.launcher.life(1) == 0
 
 
@@ -258,7 +255,7 @@ def test_a_launcher_that_is_cut_off_from_all_nodes_restarts_nothing(site, head_s
 def test_a_restarted_launcher_adopts_the_ranks_and_sees_them_fail(site):
     site.pool.close()
     site.launcher.close()
-    site.start_launcher(site.pool.endpoint, lambda *life: site.launcher.adopt(*life))
+    site.start_launcher(site.pool.endpoint, adopts=True)
     site.wait_out_silence()
     assert [process.poll() for _, _, process in site.started] == [None] * 8
     site.ranks_on("a")[0].kill()
@@ -269,19 +266,19 @@ def test_a_restarted_launcher_knows_which_adopted_replica_has_lost_its_lease_bef
     """The store's first view lists the leases that it has, and says nothing of those that have ended."""
     site.pool.close()
     site.launcher.close()
-    site.start_launcher(site.pool.endpoint, lambda *life: site.launcher.adopt(*life))
+    site.start_launcher(site.pool.endpoint, adopts=True)
     site.wait_out_silence()
     new = site.launcher
     lives = tuple((1, f"{number}/{new.life(number)}/") for number in (0, 1))
     new._watched(HeadChanged(replace(FIRST, incarnations=lives)))
     new._watched(LeaseChanged(MemberId(0, 1), live=True))
     new._end_hung_lives()
-    assert [new.supervisor[number].life.has_lost_lease for number in (0, 1)] == [False, True]
+    assert [site.view.supervisor[number].life.has_lost_lease for number in (0, 1)] == [False, True]
 
 
 def test_the_record_of_a_failed_rank_reaches_the_launcher_through_its_node(site, monkeypatch):
     records = []
-    site.launcher.supervisor.progress.ended = lambda member, record: records.append(record)
+    site.view.supervisor.progress.ended = lambda member, record: records.append(record)
     _, environment, process = site.started[-1]
     monkeypatch.setenv("FTHSDP_FAILURE_FILE", environment["FTHSDP_FAILURE_FILE"])
     write_failure(record := FailureRecord(7, "KeyError", "KeyError: 'label'", (3, 40)))

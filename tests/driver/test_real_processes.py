@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from ftruntime.launch import ProcessState
+from ftruntime.launch.rules.supervisor import ProcessState
 
 
 def test_a_killed_rank_restarts_only_its_own_replica(cluster):

@@ -13,6 +13,7 @@ from ftruntime.launch.nodes.node_messages import Assignment, NodeReport
 from ftruntime.launch.nodes.node_pool import SILENT_TICKS, NodePool
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.wire import Endpoint, Loop
+from tests.driver.launchers import view_of
 
 HOSTS = 3 * SILENT_TICKS  # of each of two replicas
 ALL = [(replica, position) for replica in (0, 1) for position in range(HOSTS)]
@@ -23,7 +24,8 @@ class Fleet:
 
     def __init__(self, folder):
         job = JobSpec("job", 2, HOSTS, 1, "", str(folder), "", False)
-        self.pool = NodePool(Loop(), Endpoint("127.0.0.1", 0), b"x" * 16, job, 0, self._adopt)
+        view = view_of([0, 1], HOSTS, adopts=True)
+        self.pool = NodePool(Loop(), Endpoint("127.0.0.1", 0), b"x" * 16, job, 0, view, self._adopt)
         self.ranks, self.links = {}, {}
         self.connect("spare")
 

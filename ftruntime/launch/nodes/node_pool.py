@@ -49,6 +49,7 @@ from ftruntime.launch.ranks.processes import Process, rank_of
 from ftruntime.launch.rules._cut_off import SUSPECT_S, CutOffHosts, Remedy
 from ftruntime.launch.rules._diagnosis import Diagnosis
 from ftruntime.launch.rules.blame import Charge
+from ftruntime.launch.rules.job_view import JobView
 from ftruntime.observe import inform, say, short
 from ftruntime.observe._uncheckable import Loss, loss_in
 from ftruntime.observe.holdup import Activity
@@ -171,12 +172,10 @@ class NodePool:
 
     store_port:  the port of the store on this host, or 0 if ``job.store`` is elsewhere
     adopt:       a callback that takes over the running ranks of an earlier launcher, if there was one
-    failed_at:   returns the Unix time of a replica's last failure, or 0
     earlier:     returns the work that a script without a Trainer has to continue
-    grace_s:     returns for how long a silent node of a replica is awaited at least. It is also given the
-                 replicas that have silent nodes, and whether this replica has one that still reports
+    resume:      returns that script's arguments for the life that begins
+    on_config:   is called when a node has sent the job's configuration
     identity:    what the launcher tells nodes of itself, if it has a term
-    has_returned:  returns whether a life that was given up has the only copy of steps that it trained since
     """
 
     def __init__(
@@ -186,21 +185,17 @@ class NodePool:
         token: bytes,
         job: JobSpec,
         store_port: int,
-        adopt: Adopt | None,
-        failed_at: Callable[[Replica], float] = lambda replica: 0.0,
+        view: JobView,
+        adopt: Adopt,
         earlier: Callable[[], Earlier | None] = lambda: None,
-        grace_s: Callable[[Replica, Collection[Replica], bool], float] = lambda *facts: 0.0,
+        resume: Callable[[], tuple[str, ...]] = tuple,
+        on_config: Callable[[], object] = lambda: None,
         identity: PeerIdentity | None = None,
-        has_returned: Callable[[Replica], bool] = lambda replica: False,
     ) -> None:
-        self._grace_s = grace_s
+        self._view = view
         self._earlier = earlier
-        self._failed_at = failed_at
-        self.commits: Callable[[Replica], bool] = lambda replica: False  # whether it has done so lately
-        self.contributes: Callable[[Replica], bool] = lambda replica: False  # to the open round
-        self._has_returned = has_returned
-        self.on_config: Callable[[], object] = lambda: None  # a node has sent the job's configuration
-        self.resume_arguments: Callable[[], tuple[str, ...]] = tuple  # for the life that begins
+        self._resume = resume
+        self._on_config = on_config
         self.lacks_journals = False  # some node keeps them in a folder of its own
         self._loss: Loss | None = None  # why nobody can read them
         self._loop = loop
@@ -228,7 +223,6 @@ class NodePool:
         self._has_shared_gpus = False
         self._cut_off = CutOffHosts()
         self._acquittals: dict[Replica, dict[Position, list[Callable[[], None]]]] = {}  # of cut-off hosts
-        self.without_hosts: set[Replica] = set()  # replicas for which too few nodes are free
         self._finished: Callable[[], object] | None = None
         who = identity or PeerIdentity("launcher", job.name)
         self._listener = Listener(loop, at.host, at.port, token, lambda: who, decode_report, self._connected)
@@ -244,7 +238,7 @@ class NodePool:
         again meanwhile, so the nodes are only counted until a choice can succeed.
         """
         awaited_tick = 0 if replica in self._parts else self._returned_tick
-        if self._adopt is not None and self._tick < awaited_tick + SILENT_TICKS:
+        if self._view.adopts and self._tick < awaited_tick + SILENT_TICKS:
             return "waits for nodes that may still be running it"
         needed = self._job.ranks // self._job.local_ranks
         found = len(list(itertools.islice(self._candidates(replica), needed)))
@@ -254,11 +248,11 @@ class NodePool:
         starts_shrunk = bool(missing) and quiet_ticks >= JOIN_TICKS
         if found < needed and not starts_shrunk:
             self.release(replica)  # two incomplete replicas may make a whole one
-            self.without_hosts.add(replica)
+            self._view[replica].has_too_few_nodes = True
             excluded = list(self._excluded())
             more = f"; excluded: {hosts_text(excluded, len(excluded))}" if excluded else ""
             return f"waits for nodes: {found} of {needed} are free{more}"
-        self.without_hosts.discard(replica)
+        self._view[replica].has_too_few_nodes = False
         settle_ticks = SETTLE_TICKS
         if len(self._nodes) >= needed * self._job.replicas:  # only spares are yet to come
             settle_ticks //= 5
@@ -442,9 +436,17 @@ class NodePool:
         meeting = nodes[lowest // count].report.meeting
         # If most nodes share a domain, the median lies in it, wherever a few spares come from.
         place = sorted(node.report.place for node in nodes.values())[len(nodes) // 2]
-        resume = self.resume_arguments()  # first, since it adds to the earlier work
+        resume = self._resume()  # first, since it adds to the earlier work
         whole = Assignment(
-            replica, life, 0, count, meeting, self._missing, self._failed_at(replica), place, self._earlier()
+            replica,
+            life,
+            0,
+            count,
+            meeting,
+            self._missing,
+            self._view[replica].failed_at,
+            place,
+            self._earlier(),
         )
         self._parts[replica] = self._split(msgspec.structs.replace(whole, resume=resume))
         self._failed.discard(replica)
@@ -587,7 +589,7 @@ class NodePool:
             order = NodeOrder(
                 self._job, self._store_port, part.assignment, part.action, part.signal, part.stops
             )
-        elif node.report.pids and (work := node.report.assignment) and self._has_returned(work.replica):
+        elif node.report.pids and (work := node.report.assignment) and self._view.has_returned(work.replica):
             order = NodeOrder(self._job, self._store_port, work, "notice")
         if self._loss is not None and node.report.own_folder:
             order = msgspec.structs.replace(order, loss=self._loss)
@@ -691,7 +693,7 @@ class NodePool:
         node.report = report
         node.seen_tick = self._tick
         if report.own_folder and (refusal := refusal_of_own_folder(self._job, report.name)):
-            self._refuse(connection, refusal, ends_job=not any(map(self.contributes, self._parts)))
+            self._refuse(connection, refusal, ends_job=not any(map(self._view.contributes, self._parts)))
             return
         self._note_own_folder(node)
         self._review(node)
@@ -717,7 +719,7 @@ class NodePool:
             RUN_FOLDER.unless_stalled(lambda: note_at_launcher(self._job, report.own_folder, report.config))
             node.noted = report.config
             if report.config:
-                self.on_config()
+                self._on_config()
 
     def _look_for_loss(self) -> None:
         if self.lacks_journals and self._loss is None:
@@ -761,7 +763,7 @@ class NodePool:
         running = report.assignment
         if running is None or running.count != self._job.local_ranks:
             return node
-        if running.replica not in self._parts and self._adopt is not None:
+        if running.replica not in self._parts and self._view.adopts:
             parts = self._split(running)
             ranks: dict[Position, Process] = {p: rank for part in parts for p, rank in part.ranks.items()}
             if self._adopt(running.replica, running.life, ranks):
@@ -849,7 +851,7 @@ class NodePool:
         # A preempted replica cannot save while it takes a dead one for a holder that stays.
         preempted = {part.assignment.replica for part in alive if part.action == "notice"}
         silent = {part.assignment.replica for part in alive if self._is_silent(part)}
-        is_urgent = any(map(self.contributes, preempted - silent))
+        is_urgent = any(map(self._view.contributes, preempted - silent))
         if not silent:
             self._returned.clear()
         for part in alive:
@@ -862,13 +864,15 @@ class NodePool:
     def _replace_cut_off(self, alive: list[_Part], free: list[_Node]) -> None:
         """Carry out the decisions of ``CutOffHosts``."""
         running = {part.assignment.replica for part in alive if part.action == "run"}
-        for replica in filter(self.commits, running):
+        for replica in filter(self._commits, running):
             self._cut_off.trained(replica)
             self._acquittals.pop(replica, None)
         cut_off = [part for part in alive if part.vitals.is_cut_off and not self._is_silent(part)]
         if not cut_off:
             return
-        training = set(filter(self.contributes, running)) - {part.assignment.replica for part in cut_off}
+        training = set(filter(self._view.contributes, running)) - {
+            part.assignment.replica for part in cut_off
+        }
         spares = sum(node.home is None and not self._records[node.host].suspect for node in free)
         spares -= sum(part.action != "run" for part in cut_off)  # these are about to take one
         for part in [part for part in cut_off if part.action == "run"]:
@@ -898,6 +902,12 @@ class NodePool:
         self._give_notice(part, FailureCause.DEAD_NIC, reason)
         return functools.partial(self._withdraw, host, was_suspect)
 
+    def _commits(self, replica: Replica) -> bool:
+        return self._view.commits(replica, self._loop.now())
+
+    def _grace_s(self, replica: Replica, silent: Collection[Replica], is_heard: bool) -> float:
+        return self._view.supervisor.grace_s(replica, silent, is_heard, self._view.config.timeouts)
+
     def _is_silent(self, part: _Part) -> bool:
         return part.seen_tick < self._tick - SILENT_TICKS // 3
 
@@ -906,7 +916,7 @@ class NodePool:
         if self._tick - self._returned_tick <= SILENT_TICKS and not is_urgent:
             return False  # others are still reconnecting, so it may only wait for its turn
         is_dead = part.hung_up or self._has_successor(part)
-        if self.commits(replica) or not (spares > 0 or is_urgent or is_dead):
+        if self._commits(replica) or not (spares > 0 or is_urgent or is_dead):
             return False
         if spares > 0 and is_dead:
             return True
@@ -941,7 +951,7 @@ class NodePool:
     def _warm_spares(self, free: list[_Node]) -> None:
         """Have spares copy compile caches. A spare may get any seat, and pipeline stages compile different
         graphs, so each copy is from another host."""
-        training = [parts for replica, parts in self._parts.items() if self.commits(replica)]
+        training = [parts for replica, parts in self._parts.items() if self._commits(replica)]
         spares = (node for node in free if node.home is None and node.report.caches) if training else ()
         due = heapq.nsmallest(COPIES_A_TICK, spares, key=lambda node: node.copy_tick)
         for turn, spare in enumerate(node for node in due if node.copy_tick <= self._tick):
