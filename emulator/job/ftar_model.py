@@ -7,7 +7,6 @@ share it, and carry out its effects like those of the protocol's ring.
 
 from __future__ import annotations
 
-import copy
 from typing import Any, Final
 
 from ftruntime.protocol import effects as f
@@ -43,12 +42,6 @@ class FtarModel:
         self._early: tuple[tuple[Round, Any], ...] = ()  # events of rounds that have not begun here
         self.rings: dict[Round, Ring] = {}
         self.window: tuple[MemberId, Window] | None = None
-
-    def clone(self) -> FtarModel:
-        other = FtarModel(self._config)
-        other._begun, other._early, other.window = self._begun, self._early, self.window
-        other.rings = {round: copy.copy(ring) for round, ring in self.rings.items()}
-        return other
 
     def step(self, rank: Rank, event: Any, now: float) -> list[f.Effect]:
         """Give ``event`` to the all-reduce, to ``rank`` or to both, and return their effects in order."""

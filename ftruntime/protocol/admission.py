@@ -19,7 +19,6 @@ are compared. A replica with the job's script does none of this, and is admitted
 
 from __future__ import annotations
 
-import copy
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -97,11 +96,6 @@ class Admission:
         self._own: Claim | None = None  # waits for the witness's
         self._trial: Trial | None = None
         self._tried: Lineage = ""  # the state of the last trial against a witness
-
-    def clone(self) -> Admission:
-        other = copy.copy(self)
-        other._heard = dict(self._heard)
-        return other
 
     def see(self, head: Head, me: MemberId, members: Members, out: list[Effect]) -> None:
         """Decide from the head and the records whether this new replica trains, waits or exits."""

@@ -43,11 +43,6 @@ class Branch:
         self.position = position
         self.up: list[m.Message] = []
 
-    def _clone_branch(self, other: Branch) -> None:
-        other._ballots = {key: ballot.clone() for key, ballot in self._ballots.items()}
-        other._calls = {key: call.clone() for key, call in self._calls.items()}
-        other.up = list(self.up)
-
     def hear_only(self, children: tuple[Position, ...]) -> None:
         """Exchange messages with these ``children`` only, for drivers that run just one of several identical
         ranks. Must not be called while answers are outstanding."""

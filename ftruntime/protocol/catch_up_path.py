@@ -7,7 +7,6 @@ applied only to its own base, and must be complete at every rank and on the chai
 
 from __future__ import annotations
 
-import copy
 import enum
 
 import msgspec
@@ -44,11 +43,6 @@ class CatchUpPath:
         self.target: Base | None = None
         self.staged = False
         self.rounds: dict[Round, HeldRound] = {}
-
-    def clone(self) -> CatchUpPath:
-        other = copy.copy(self)
-        other.rounds = dict(self.rounds)
-        return other
 
     def begin(self, plan: Plan) -> None:
         """Note that the ranks start to hold the reduced gradients of ``plan.round``."""

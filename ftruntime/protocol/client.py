@@ -7,10 +7,6 @@ linearizable read. If that read also finds an older head or none, the client rep
 
 from __future__ import annotations
 
-import copy
-from bisect import bisect_left
-from collections.abc import Collection
-
 import msgspec
 
 from . import store
@@ -69,14 +65,6 @@ class StoreClient:
         self.lost = False
         self.stored_head: Head | None = None
 
-    def clone(self) -> StoreClient:
-        other = copy.copy(self)
-        other._calls = dict(self._calls)
-        other._records = dict(self._records)
-        other._leased = self._leased
-        other._touched = dict(self._touched)
-        return other
-
     @property
     def stands(self) -> tuple[int, int]:
         """The (epoch, version) of the stored head, which the next compare-and-set expects."""
@@ -96,24 +84,6 @@ class StoreClient:
     def waits_for(self, number: int) -> bool:
         """Whether call ``number`` is neither answered nor given up."""
         return number in self._calls
-
-    def renumber(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Forget the store calls whose purpose is in ``unawaited``, and reset the counters as far as
-        possible, so that equivalent clients compare equal.
-
-        Returns the numbers of the remaining calls. Call numbers are only compared for equality.
-        """
-        calls = {n: call for n, call in self._calls.items() if call.purpose not in unawaited}
-        sent = sorted({call.news for call in calls.values()})  # only the relative order matters
-        self._calls = {
-            n: msgspec.structs.replace(c, news=bisect_left(sent, c.news)) for n, c in calls.items()
-        }
-        self._touched = {
-            thing: bisect_left(sent, at) for thing, at in self._touched.items() if sent and at > sent[0]
-        }
-        self._news = bisect_left(sent, self._news)
-        self._next = max(self._calls, default=0)
-        return tuple(self._calls)
 
     def ask(self, purpose: str, request: store.Request, out: list[Effect]) -> None:
         """Send ``request`` and set its timeout. It is pending until ``answered`` or ``expired`` is called."""

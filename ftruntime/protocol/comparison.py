@@ -30,7 +30,6 @@ for. A replica that could not read one of those samples sends zeros, and then on
 
 from __future__ import annotations
 
-import copy
 import enum
 
 from .effects import Checksum, Effect, Recompute, Send, SetTimer
@@ -106,11 +105,6 @@ class Comparison:
         self.verdict = Verdict.OPEN
         self.accused: tuple[MemberId, ...] = ()
         self.reason = ""
-
-    def clone(self) -> Comparison:
-        other = copy.copy(self)
-        other._by_state = {lineage: dict(checksums) for lineage, checksums in self._by_state.items()}
-        return other
 
     @property
     def round(self) -> Round:

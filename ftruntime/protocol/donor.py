@@ -19,7 +19,6 @@ Requests wait because a catcher's rank may hear of a plan sooner than its donor'
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping
 
 from .effects import Effect, Freeze, Release, Send, SendRange
@@ -68,12 +67,6 @@ class Donor:
     def waiting(self) -> int:
         """The number of catchers' requests that are queued until this rank gets the plan that allows them."""
         return len(self._waiting)
-
-    def clone(self) -> Donor:
-        """Return an independent copy."""
-        twin = copy.copy(self)
-        twin._waiting = dict(self._waiting)
-        return twin
 
     def plan(self, wanted: Wanted, held: Target | None, out: list[Effect]) -> None:
         """Make and free frozen copies as a new plan requires, then answer the requests that waited for it.

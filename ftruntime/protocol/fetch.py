@@ -23,7 +23,6 @@ All ranges carry the lineage of the target state, so ranges from different donor
 
 from __future__ import annotations
 
-import copy
 import enum
 
 from .effects import Effect, Send, SetTimer, Stage, Unstage
@@ -59,12 +58,6 @@ class _Source:
         self.asked: dict[int, float] = {}
         self.strikes = 0
         self.here = True
-
-    def clone(self) -> _Source:
-        twin = _Source(self.member)
-        twin.asked = dict(self.asked)
-        twin.strikes, twin.here = self.strikes, self.here
-        return twin
 
 
 class Fetch:
@@ -153,13 +146,6 @@ class Fetch:
     def outstanding(self) -> dict[MemberId, int]:
         """Return the number of unanswered requests at each donor."""
         return {member: len(source.asked) for member, source in self._donors.items()}
-
-    def clone(self) -> Fetch:
-        """Return an independent copy."""
-        twin = copy.copy(self)
-        twin._donors = {member: source.clone() for member, source in self._donors.items()}
-        twin._retry = dict(self._retry)
-        return twin
 
     # -- events -----------------------------------------------------------------------------
 

@@ -5,8 +5,6 @@ Only ranks with children need these classes. A leaf sends its own reply or vote 
 
 from __future__ import annotations
 
-import copy
-
 from .errors import ErrorReport
 from .ids import Position
 from .messages import Scalars
@@ -35,11 +33,6 @@ class Ballot:
         self._said_no = False
         self.report: ErrorReport | None = None
 
-    def clone(self) -> Ballot:
-        other = copy.copy(self)
-        other._yes = dict(self._yes)
-        return other
-
     def cast(self, voter: Position, yes: bool, scalars: Scalars, report: ErrorReport | None) -> bool | None:
         """Count a vote. Return True if all now say yes, False at the first no, and otherwise None."""
         if not yes:
@@ -65,9 +58,6 @@ class RollCall:
     def __init__(self, voters: tuple[Position, ...]) -> None:
         self._missing = frozenset(voters)
         self.stalled = False
-
-    def clone(self) -> RollCall:
-        return copy.copy(self)
 
     @property
     def missing(self) -> frozenset[Position]:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-
 from .config import JobConfig
 from .effects import Effect, Note
 from .head import Head
@@ -23,11 +21,6 @@ class Pacing:
         self._reviewed: Round = 0
         self._named = ""
         self._sits_out = False
-
-    def clone(self) -> Pacing:
-        other = copy.copy(self)
-        other.meter = copy.copy(self.meter)
-        return other
 
     def measured(self, timing: Timing, missed: bool) -> None:
         self.meter.add(timing, missed, trial=self._sits_out)

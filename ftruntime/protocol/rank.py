@@ -1,13 +1,11 @@
 """The protocol of one process: a ``Member``, which every rank runs, and at position 0 also a ``Leader``.
 
-``step`` is the whole interface of the protocol: one event in, effects out. A driver may copy a
-rank with ``clone`` to explore what would happen.
+``step`` is the whole interface of the protocol: one event in, effects out.
 """
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Final
 
 from . import events as e
@@ -82,18 +80,6 @@ class Rank:
             self.leader.session.description = description
             self.leader.place = place
             self.leader.held = Held(self.member.step, self.member.lineage, self.leader.held.ledger)
-
-    def clone(self) -> Rank:
-        other = copy.copy(self)
-        other.member = self.member.clone()
-        other.leader = self.leader.clone() if self.leader is not None else None
-        return other
-
-    def simplify(self, unawaited: Collection[str]) -> tuple[int, ...]:
-        """Normalise this rank so that equivalent ranks compare equal, and return the ids of its pending store
-        calls. It discards what cannot affect behaviour: past round numbers, counters, and store calls whose
-        purpose is in ``unawaited``, which the driver will not answer."""
-        return () if self.leader is None else self.leader.simplify(unawaited)
 
     def step(self, event: e.Event, now: float) -> list[Effect]:
         """Take in ``event`` at time ``now`` (seconds, any origin) and return what to do, in order."""

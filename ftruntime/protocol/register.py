@@ -7,7 +7,6 @@ process that has not registered yet: it may write a record, which fences no othe
 
 from __future__ import annotations
 
-import copy
 from collections import deque
 from typing import NamedTuple
 
@@ -39,13 +38,6 @@ class Register:
         self.leases: dict[MemberId, Lease] = {}
         self.changes: list[store.Change] = []
         self.backups: deque[Backup] = deque(maxlen=BACKUPS)
-
-    def clone(self) -> Register:
-        """Return an independent copy. It shares the heads and records, which are never modified."""
-        other = copy.copy(self)
-        other.records, other.leases = dict(self.records), dict(self.leases)
-        other.changes, other.backups = list(self.changes), self.backups.copy()
-        return other
 
     def execute(self, request: store.Request, now: float) -> store.Answer:
         """Carry ``request`` out at time ``now`` (seconds, which leases are counted in)."""

@@ -13,7 +13,6 @@ Safety does not depend on this. Two replicas with different views of the store m
 
 from __future__ import annotations
 
-import copy
 import enum
 from typing import Final, NamedTuple
 
@@ -71,11 +70,6 @@ class SaveTurns:
         self._hung: tuple[tuple[MemberId, Step], ...] = ()  # those that run, and are no longer waited for
         self._waits: dict[Wait, int] = {}  # the tags of the timers that have yet to fire
         self._tag = 0
-
-    def clone(self) -> SaveTurns:
-        other = copy.copy(self)
-        other._waits = dict(self._waits)
-        return other
 
     def set_need(self, need: Need | None, out: list[Effect]) -> None:
         """Begin to count failures anew if ``need`` is a new one."""

@@ -13,7 +13,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 from typing import Final, NamedTuple
 
@@ -84,11 +83,6 @@ class Saving:
         self._searched: tuple[Round, frozenset[MemberId]] | None = None  # the round and the leases then
         self._is_searching = False
         self._has_warned = False
-
-    def clone(self) -> Saving:
-        other = copy.copy(self)
-        other.turns = self.turns.clone()
-        return other
 
     # -- whether to save -----------------------------------------------------------------------------
 

@@ -89,11 +89,6 @@ class Shard(Branch):
         self._passed_over = 0  # the previous such order, which is abandoned
         self._warm = False
 
-    def _clone_shard(self, other: Shard) -> None:
-        self._clone_branch(other)
-        other._donor = self._donor.clone() if self._donor is not None else None
-        other._fetch = self._fetch.clone() if self._fetch is not None else None
-
     def _move(self, phase: Phase) -> None:
         assert MOVES[self.phase] is phase, f"rank {self.position}: {self.phase.name} to {phase.name}"
         self.phase = phase

@@ -15,7 +15,6 @@ any       drop                                     -         frees the buffers
 
 from __future__ import annotations
 
-import copy
 import enum
 from typing import Any
 
@@ -92,13 +91,6 @@ class Share:
         self.scalars: Scalars | None = None
         self.said_no = self.sealing = self.spoilt = False
         self.whole_at = 0.0
-
-    def clone(self) -> Share:
-        other = copy.copy(self)
-        other.ring, other.external = copy.copy(self.ring), copy.copy(self.external)
-        other.sink = self.sink.clone() if self.sink is not None else None
-        other.source = self.source.clone() if self.source is not None else None
-        return other
 
     def image(self) -> tuple[object, ...]:
         """Return a snapshot of this rank's progress in the round, without the ring and the scalars' values.

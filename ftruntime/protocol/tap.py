@@ -22,7 +22,6 @@ the rest will not come. A dead one is forgotten.
 
 from __future__ import annotations
 
-import copy
 from typing import Any
 
 from .effects import Effect, PostTap, Send, StoreTap
@@ -38,11 +37,6 @@ class _Learner:
         self.opened = False
         self.posted = 0  # chunks below are with the learner or on their way
         self.acked = 0  # chunks below are stored by it
-
-    def clone(self) -> _Learner:
-        twin = _Learner(self.member)
-        twin.opened, twin.posted, twin.acked = self.opened, self.posted, self.acked
-        return twin
 
 
 class TapSource:
@@ -90,12 +84,6 @@ class TapSource:
     def drained(self) -> bool:
         """Whether every chunk was posted to every learner."""
         return all(learner.posted == self._total for learner in self._learners.values())
-
-    def clone(self) -> TapSource:
-        """Return an independent copy."""
-        twin = copy.copy(self)
-        twin._learners = {member: learner.clone() for member, learner in self._learners.items()}
-        return twin
 
     def image(self) -> tuple[object, ...]:
         """Return a snapshot of the forwarding progress, which ``become`` can restore at another position."""
@@ -202,10 +190,6 @@ class TapSink:
     def stored(self) -> int:
         """Number of chunks stored."""
         return self._stored
-
-    def clone(self) -> TapSink:
-        """Return an independent copy."""
-        return copy.copy(self)
 
     def start(self, out: list[Effect]) -> None:
         """Ask the sender to start forwarding summed chunks, including those that it has already finished."""

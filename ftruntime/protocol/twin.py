@@ -7,6 +7,8 @@ from it, and it only waits for its device to finish the optimizer step.
 
 from __future__ import annotations
 
+import copy
+
 from .ids import Position
 from .member import Member
 from .rank import Rank
@@ -69,7 +71,9 @@ def twin(rank: Rank, position: Position) -> Rank:
 def _moved(share: Share, position: Position) -> Share:
     ring = share.ring
     if ring is None:
-        return share.clone()  # an external all-reduce knows no position
+        same = copy.copy(share)
+        same.external = copy.copy(share.external)  # it knows no position
+        return same
     other = Ring(
         ring.geometry,
         ring.me,

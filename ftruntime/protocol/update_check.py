@@ -13,7 +13,6 @@ settings, and then to the lowest replica number.
 
 from __future__ import annotations
 
-import copy
 from collections import Counter
 from typing import Final
 
@@ -39,11 +38,6 @@ class UpdateCheck:
         self._told: frozenset[MemberId] = frozenset()  # empty until this leader turns to all
         self._equal: tuple[Lineage, int] = ("", 0)  # ``result`` and ``equal`` as they have come this far
         self._heard: dict[Lineage, dict[MemberId, UpdateSettings]] = {}
-
-    def clone(self) -> UpdateCheck:
-        other = copy.copy(self)
-        other._heard = {lineage: dict(messages) for lineage, messages in self._heard.items()}
-        return other
 
     def announce(self, me: MemberId, plan: Plan, settings: Settings) -> None:
         """Store the optimizer ``settings`` that this replica will use for the step of ``plan``."""

@@ -23,6 +23,7 @@ from ftruntime.protocol.session import Session
 from ftruntime.protocol.share import Share
 from tests.tools.explore import Bounds, command, explore, walk
 from tests.tools.explore.bounds import Start
+from tests.tools.explore.copies import clone
 from tests.tools.explore.job import ExploredJob
 from tests.tools.explore.keys import key
 from tests.tools.explore.search import Search
@@ -150,7 +151,7 @@ def test_state_keys_distinguish_message_types_with_equal_fields():
 def test_a_clone_has_the_key_of_its_original():
     world = start_world(NO_FAULTS)
     for at, rank in world.ranks.items():
-        assert key(rank) == key(rank.clone()) and key(world.devices[at]) == key(world.devices[at].clone())
+        assert key(rank) == key(clone(rank)) and key(world.devices[at]) == key(world.devices[at].clone())
     assert key(world.ranks[0, 0]) != key(world.ranks[1, 0])
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from ftruntime.protocol.catch_up_path import CatchUpPath, Holding
 from ftruntime.protocol.head import Status
+from tests.tools.explore.copies import clone
 
 from .builders import (
     after,
@@ -216,7 +217,7 @@ def test_oldest_settled_returns_the_first_decided_round_that_is_still_held(round
 
 def test_a_clone_of_the_path_is_independent():
     made = way((3, RECEIVING), fetching=2)
-    copy = made.clone()
+    copy = clone(made)
     made.vote(3, True, ())
     made.done(3)
     made.stop_fetch()

@@ -10,6 +10,7 @@ from ftruntime.protocol.effects import SetTimer, StoreCall
 from ftruntime.protocol.head import TRAIL, Status, successor
 from ftruntime.protocol.recovery import suspend
 from ftruntime.protocol.registry import genesis
+from tests.tools.explore.copies import clone
 
 from .builders import after, committed, head_at, job, life, lives, word
 
@@ -263,7 +264,7 @@ def test_a_full_read_replaces_all_records_and_leases():
 def test_a_clone_of_the_client_is_independent():
     talk = seen(OLD)
     number = talk.ask()
-    copy = talk.client.clone()
+    copy = clone(talk.client)
     talk.watch(store.RecordChanged(word(CONFIG, life(1), 1, 3)))
     talk.watch(store.LeaseChanged(life(1), True))
     talk.watch(store.HeadChanged(NEW))

@@ -12,6 +12,7 @@ from ftruntime.protocol.fetch import Fetch
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import NotHere, RangeData, RangeRequest
 from ftruntime.protocol.plan import Target
+from tests.tools.explore.copies import clone
 
 ME = MemberId(5, 3)
 POSITION = 2
@@ -166,7 +167,7 @@ def test_a_plan_without_catchers_releases_all_copies_and_refuses_all_requests():
 def test_a_clone_of_a_donor_is_independent():
     donor = make()
     planned(donor, FOR_X, X)
-    twin = donor.clone()
+    twin = clone(donor)
     request(donor, ask(OTHER))
     planned(donor, FOR_Y, Y)
     assert twin.frozen == ("x",) and twin.waiting == 0

@@ -14,6 +14,7 @@ from ftruntime.protocol.fetch import MOVES, Fetch, FetchState
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import NotHere, RangeData, RangeRequest
 from ftruntime.protocol.plan import Target
+from tests.tools.explore.copies import clone
 
 TARGET = Target(7, "lineage-7")
 POSITION = 3
@@ -316,7 +317,7 @@ def test_a_catcher_is_not_its_own_donor():
 
 def test_a_clone_of_a_fetch_is_independent():
     fetch, _ = started()
-    twin = fetch.clone()
+    twin = clone(fetch)
     fetch.data(answer(A, 0), 1.0, [])
     fetch.data(answer(B, 1, intact=False), 1.0, [])
     fetch.donor_lost(B.replica, B.incarnation, 1.0, [])
@@ -343,7 +344,7 @@ class World:
 
     def clone(self) -> World:
         queues = {donor: list(queue) for donor, queue in self.queues.items()}
-        return World(self.fetch.clone(), self.window, queues, set(self.arrived), self.timers, self.faults)
+        return World(clone(self.fetch), self.window, queues, set(self.arrived), self.timers, self.faults)
 
     def absorb(self, out: list[Effect]) -> None:
         """Carry effects out in order, checking the promises that hold at every one of them."""

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.gather import Ballot, RollCall, fold
+from tests.tools.explore.copies import clone
 
 REPORT = ErrorReport(ErrorClass.PEER_LOST, "reset", (2,))
 OTHER = ErrorReport(ErrorClass.TRANSIENT, "flap")
@@ -75,7 +76,7 @@ def test_a_ballot_reports_according_to_each_voters_latest_vote(votes):
 def test_a_clone_of_a_ballot_keeps_all_votes():
     ballot = Ballot((0, 1))
     ballot.cast(0, True, (1.0,), None)
-    copy = ballot.clone()
+    copy = clone(ballot)
     assert ballot.cast(1, True, (2.0,), None) is True
     assert copy.cast(0, False, (), REPORT) is False and ballot.report is None
 
@@ -84,6 +85,6 @@ def test_a_roll_call_ends_with_the_last_answer_and_counts_each_once():
     call = RollCall((0, 3, 4))
     assert [call.answer(v) for v in (3, 3, 0, 7)] == [False] * 4
     assert call.missing == {4}
-    copy = call.clone()
+    copy = clone(call)
     assert call.answer(4) and not call.answer(4)
     assert call.missing == set() and copy.missing == {4}

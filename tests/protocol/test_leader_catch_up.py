@@ -9,6 +9,7 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol.effects import SetTimer
 from ftruntime.protocol.plan import Catcher
 from ftruntime.protocol.record import Stance
+from tests.tools.explore.copies import clone
 
 from .builders import (
     after,
@@ -431,7 +432,7 @@ def test_a_catcher_is_ready_when_all_its_ranks_have_warmed_up():
 
 def test_a_clone_of_a_catching_up_leader_is_independent():
     c, head = catcher(step=2)
-    copy = c.leader.clone()
+    copy = clone(c.leader)
     c.yes(4)
     c.see(goes_on(head))
     c.done()

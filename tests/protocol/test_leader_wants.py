@@ -12,6 +12,7 @@ from ftruntime.protocol.effects import Note, SetTimer
 from ftruntime.protocol.head import Fate
 from ftruntime.protocol.plan import Catcher
 from ftruntime.protocol.record import Stance
+from tests.tools.explore.copies import clone
 
 from .builders import (
     after,
@@ -273,7 +274,7 @@ def test_a_leader_that_has_exited_ignores_all_timers_and_events():
 
 def test_a_clone_of_a_leader_is_independent():
     c = chair("RUNNING")
-    copy = c.leader.clone()
+    copy = clone(c.leader)
     c.yes(ROUND)
     c.see(committed(CONFIG, HEAD))
     c.done()

@@ -11,6 +11,7 @@ from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.member import MAX_EARLY
 from ftruntime.protocol.plan import Catcher
 from ftruntime.protocol.share import ShareState
+from tests.tools.explore.copies import clone
 
 from .builders import closed, head_of, job, life, lives, target, train_plan
 from .floor import (
@@ -331,7 +332,7 @@ def test_stale_timers_are_ignored_and_unknown_ones_fail_an_assertion():
 
 def test_a_clone_of_a_member_is_independent():
     floor = alone()
-    copy = floor.ranks[A].clone()
+    copy = clone(floor.ranks[A])
     floor.buckets(2)
     floor.measure(2)
     outcome(floor, APPLY)

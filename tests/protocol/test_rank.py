@@ -21,6 +21,8 @@ from ftruntime.protocol.effects import (
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.events import Event
 from ftruntime.protocol.rank import _EVENTS, LEADER_TIMERS, Rank
+from tests.tools.explore.bookkeeping import simplify
+from tests.tools.explore.copies import clone
 
 from .builders import closed, committed, everyone, head_of, job, life, lives, nonce, train_plan, word
 
@@ -130,8 +132,8 @@ def unnumbered(effects):
 def test_a_simplified_rank_behaves_like_the_original():
     rank, out = leading()
     asked = {c.call: c.request for c in of(StoreCall, out + rank.step(e.TimerFired("close", ROUND), 1.0))}
-    plain = rank.clone()
-    waits = rank.simplify({"put", "renew"})
+    plain = clone(rank)
+    waits = simplify(rank, {"put", "renew"})
     assert waits and {type(asked[call]) for call in waits} == {store.Read}
     assert all(rank.awaits("store", call) is (call in waits) for call in asked)
     for event in (e.Watched(store.HeadChanged(closed(HEAD))), e.TimerFired("poll", 0)):
@@ -141,19 +143,19 @@ def test_a_simplified_rank_behaves_like_the_original():
 def test_simplify_drops_notices_of_ended_rounds_and_the_order_count():
     rank, _ = leading()
     rank.step(e.TimerFired("rest", ROUND), 1.0)
-    rank.simplify(())
+    simplify(rank, ())
     assert rank.leader._rested == ROUND, "that round is still open"
     rank.step(e.Watched(store.HeadChanged(closed(HEAD))), 2.0)
-    rank.simplify(())
+    simplify(rank, ())
     assert rank.leader._rested == 0 and rank.leader._next_order == 0
-    assert Rank(job(), 0, 1).simplify(()) == ()
+    assert simplify(Rank(job(), 0, 1), ()) == ()
 
 
 def test_simplify_keeps_the_order_count_during_a_roll_call():
     rank, _ = leading(head=head_of(CONFIG, train_plan(CONFIG, 0, lives(1, 2))))
     rank.leader._call_roll([])
     (number,) = {rank.leader._roll, rank.leader._next_order}
-    rank.simplify(())
+    simplify(rank, ())
     assert number > 0 and rank.leader._next_order == number
 
 
@@ -211,7 +213,7 @@ def test_the_chunk_fast_path_has_the_effects_of_a_received_event():
     one, _ = leading(config, head_of(config, plan))
     one.step(e.Received((1, 0), m.Join(ROUND, 1, 1)), 1.0)
     one.step(e.BucketReady(ROUND, 0), 1.0)
-    two = one.clone()
+    two = clone(one)
     for seq in range(one.member.shares[ROUND].ring.total):
         chunk = m.Chunk(ROUND, 1, seq, False)
         assert one.step(e.Received((1, 0), chunk), 2.0) == two.chunk(1, chunk, 2.0)
@@ -220,7 +222,7 @@ def test_the_chunk_fast_path_has_the_effects_of_a_received_event():
 
 def test_a_clone_of_a_rank_is_independent():
     rank, _ = leading()
-    copy = rank.clone()
+    copy = clone(rank)
     rank.step(e.BucketReady(ROUND, 0), 1.0)
     rank.step(e.Measured(ROUND, (2.0,)), 2.0)
     assert rank.leader.run.state.name == "COMPLETE" and copy.leader.run.state.name == "RUNNING"

@@ -11,6 +11,7 @@ from ftruntime.protocol.intent import Intent, Want
 from ftruntime.protocol.record import Stance
 from ftruntime.protocol.registry import genesis, register
 from ftruntime.protocol.session import MOVES, Phase
+from tests.tools.explore.copies import clone
 
 from .builders import (
     after,
@@ -79,7 +80,7 @@ def test_a_registration_whose_answer_was_lost_is_completed(incarnation):
     (cas,) = desk.requests()
     desk.unanswered(store.Cas)
     assert desk.requests() == [store.Read(linearizable=True)]
-    lost = desk.session.clone()
+    lost = clone(desk.session)
     desk.read(before)
     assert desk.requests() == [cas]
     lost_desk = Desk(attempt=incarnation - 1, incarnation=incarnation)

@@ -10,6 +10,7 @@ from ftruntime.protocol.effects import Exit, Note
 from ftruntime.protocol.head import Status
 from ftruntime.protocol.recovery import suspend
 from ftruntime.protocol.session import Phase
+from tests.tools.explore.copies import clone
 
 from .builders import (
     after,
@@ -297,6 +298,6 @@ def test_a_later_incarnation_in_the_rebuilt_head_ends_the_process():
 
 def test_a_clone_of_a_session_is_independent():
     desk = active()
-    copy = desk.session.clone()
+    copy = clone(desk.session)
     desk.see(succeeded(HEAD, 1))
     assert desk.phase is Phase.GONE and copy.phase is Phase.ACTIVE and copy.client.head == HEAD

@@ -23,6 +23,7 @@ from ftruntime.protocol.effects import (
 )
 from ftruntime.protocol.plan import Catcher
 from ftruntime.protocol.shard import Phase
+from tests.tools.explore.copies import clone
 
 from .builders import catch_up_plan, job, life, lives, name, target, train_plan
 from .floor import Floor
@@ -476,7 +477,7 @@ def test_a_late_answer_for_an_abandoned_checkpoint_is_not_kept():
 
 def test_a_clone_of_a_shard_is_independent():
     floor = fetching()
-    copy = floor.ranks[A].clone()
+    copy = clone(floor.ranks[A])
     give(floor, 0)
     give(floor, 1)
     out = []

@@ -13,6 +13,7 @@ from ftruntime.protocol.effects import Effect, PostTap, Send, StoreTap
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Tap, TapAck, TapEnd
 from ftruntime.protocol.tap import TapSink, TapSource
+from tests.tools.explore.copies import clone
 
 ROUND = 12
 POSITION = 4
@@ -267,7 +268,7 @@ def test_stale_ends_and_losses_do_not_break_a_sink(event):
 def test_clones_of_tap_ends_are_independent():
     source, sink = make_source(), make_sink()
     acked(source, ack(L, 0))
-    twin_source, twin_sink = source.clone(), sink.clone()
+    twin_source, twin_sink = clone(source), clone(sink)
     finished(source, 5)
     received(sink, tap(0), tap(2))
     assert finished(twin_source, 1) == posts(TO_L, 0)
@@ -293,8 +294,8 @@ class World:
 
     def clone(self) -> World:
         return World(
-            self.source.clone(),
-            {m: s.clone() for m, s in self.sinks.items()},
+            clone(self.source),
+            {m: clone(s) for m, s in self.sinks.items()},
             self.window,
             self.total,
             self.done,

@@ -10,6 +10,7 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.record import Held, Record, Stance
 from ftruntime.protocol.register import Register
 from ftruntime.protocol.registry import genesis, register
+from tests.tools.explore.copies import clone
 
 JOB = JobConfig(replicas=2, ranks_per_replica=1)
 OLD, NEW = MemberId(0, 1), MemberId(0, 2)
@@ -75,7 +76,7 @@ def test_changes_are_reported_in_order_and_leases_expire_on_time():
 
 def test_a_clone_of_the_register_is_independent():
     kept = founded()
-    twin = kept.clone()
+    twin = clone(kept)
     twin.execute(store.Put(record(OLD)), 0.0)
     twin.execute(store.Renew(OLD, 5.0), 0.0)
     assert kept.records == kept.leases == {} and len(twin.changes) == len(kept.changes) + 2

@@ -15,6 +15,7 @@ from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import MemberId, Replica
 
 from .carry import CLOSING, Carrier, Result
+from .copies import clone
 from .layout import (
     CLOSES,
     CRASHES,
@@ -62,7 +63,7 @@ class ExploredJob(Carrier):
         row = [0] * self.length
         for i, at in enumerate(self.places):
             if at in world.ranks and not self.left_behind(i):
-                node = Node(at, world.ranks[at].clone(), world.devices[at].clone(), world.timers[at], 0)
+                node = Node(at, clone(world.ranks[at]), world.devices[at].clone(), world.timers[at], 0)
                 row[i] = self.nodes.number(node)
         for (a, b), messages in world.links.items():
             numbers = tuple(self.nodes.messages.number(m) for m in messages)

@@ -1,7 +1,7 @@
 """Computes canonical keys of protocol objects. Two objects with equal keys behave alike from then on.
 
 A key is the msgpack encoding of all of an object's slots. A protocol object's behaviour depends on nothing
-else, and a new slot is included automatically. ``Rank.simplify`` has already removed obsolete state. These
+else, and a new slot is included automatically. ``simplify`` has already removed obsolete state. These
 items are omitted, because they can affect only diagnostics:
 
 * ``_config``, which is the same for all objects, and ``geometry``, which follows from the object's task

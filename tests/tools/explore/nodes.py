@@ -4,7 +4,7 @@ A transition depends only on the event and the rank's state (protocol, device an
 in isolation, and its output (messages, requests, exit) is cached with the next state. The same few thousand
 transitions recur throughout a search.
 
-``Rank.simplify`` merges states that differ only in their bookkeeping of store calls:
+``simplify`` merges states that differ only in their bookkeeping of store calls:
 
 * Call numbers are only compared for equality, so the next number is always one above those in use. The answer
   to an abandoned call gets number 0, which no call has.
@@ -28,6 +28,8 @@ from ftruntime.protocol.rank import Rank
 from ftruntime.protocol.session import Phase
 from ftruntime.protocol.shrink import ShrunkLayout
 
+from .bookkeeping import simplify
+from .copies import clone
 from .honesty import dishonest, stands
 from .keys import key
 from .tables import Table
@@ -64,7 +66,7 @@ class Node:
         self.at, self.rank, self.device, self.promised = at, rank, device, promised
         awaits = rank.awaits
         self.timers = tuple(sorted({t for t in timers if t[0] not in IDLE_TIMERS and awaits(*t)}))
-        self.calls = tuple(sorted(rank.simplify(UNAWAITED)))
+        self.calls = tuple(sorted(simplify(rank, UNAWAITED)))
 
     def key(self) -> bytes:
         return key((self.at, self.rank, self.device, self.timers, self.promised))
@@ -150,7 +152,7 @@ class Nodes:
         world = World(self.config)
         world.blind = self._blind
         at = node.at
-        world.ranks, world.devices = {at: node.rank.clone()}, {at: node.device.clone()}
+        world.ranks, world.devices = {at: clone(node.rank)}, {at: node.device.clone()}
         world.timers = {at: node.timers}
         leader = node.rank.leader
         if leader is not None and leader.session.client.head is not None:  # recorded checkpoints exist

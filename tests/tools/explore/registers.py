@@ -15,6 +15,7 @@ from ftruntime.protocol.ledger import Ledger
 from ftruntime.protocol.plan import Kind, Plan
 from ftruntime.protocol.register import Register
 
+from .copies import clone
 from .keys import key
 from .nodes import Nodes
 from .tables import Table
@@ -58,7 +59,7 @@ class Registers:
     def first(self, register: Register, older: int) -> int:
         """Add a copy of the store state ``register`` to the table, and return its number. A later data loss
         may undo up to ``older`` of its latest writes of the head."""
-        register = register.clone()
+        register = clone(register)
         register.backups = deque(list(register.backups)[-older:] if older else (), maxlen=older)
         return self.number(register)
 
@@ -83,7 +84,7 @@ class Registers:
 
         Return the number of the new store state, and the lineages of the lost commits.
         """
-        register = self.table[number].clone()
+        register = clone(self.table[number])
         before = () if register.head is None else register.head.chain[1:]
         if heads:
             register.go_back(heads)
@@ -132,7 +133,7 @@ class Registers:
 
     def _world(self, register: int, replica: Replica) -> World:
         world = World(self.config)
-        world.register = self.table[register].clone()
+        world.register = clone(self.table[register])
         world.answers, world.watches = {replica: ()}, {replica: ()}
         return world
 

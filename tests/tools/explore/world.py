@@ -24,6 +24,7 @@ from ftruntime.protocol.rank import Rank
 from ftruntime.protocol.register import Register
 from ftruntime.protocol.shrink import ShrunkLayout
 
+from .copies import clone
 from .world_device import WorldDevice
 
 NOTES = 200  # how many of the protocol's latest notes are kept
@@ -85,9 +86,9 @@ class World:
         for name, value in vars(self).items():
             if isinstance(value, dict):
                 setattr(other, name, dict(value))
-        other.ranks = {at: rank.clone() for at, rank in self.ranks.items()}
+        other.ranks = {at: clone(rank) for at, rank in self.ranks.items()}
         other.devices = {at: device.clone() for at, device in self.devices.items()}
-        other.register = self.register.clone()
+        other.register = clone(self.register)
         return other
 
     @property

@@ -19,6 +19,8 @@ from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
 from ftruntime.protocol.task import Part, Task
 
+from .copies import clone
+
 Share = tuple[Replica, Lineage, tuple[SampleRange, ...]]
 Sum = tuple[Share, ...]
 
@@ -80,7 +82,7 @@ class WorldDevice:
     def clone(self) -> WorldDevice:
         other = copy.copy(self)
         other.buffers = {round: buffer.clone() for round, buffer in self.buffers.items()}
-        other.ftar = self.ftar and self.ftar.clone()
+        other.ftar = clone(self.ftar)
         other.frozen, other.kept_sums = dict(self.frozen), dict(self.kept_sums)
         return other
 
