@@ -2,17 +2,7 @@
 
 from __future__ import annotations
 
-from .loader import StatefulLoader
-from .sampler import LedgerSampler
 from .source import SampleId, SampleSource, corpus_digest, sample_ids
 from .textfile import TextFileCorpus
 
-__all__ = [
-    "LedgerSampler",
-    "SampleId",
-    "SampleSource",
-    "StatefulLoader",
-    "TextFileCorpus",
-    "corpus_digest",
-    "sample_ids",
-]
+__all__ = ["SampleId", "SampleSource", "TextFileCorpus", "corpus_digest", "sample_ids"]

@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
-from ftruntime.data import LedgerSampler, StatefulLoader
+from concurrent.futures import Executor, Future
+
+from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.ledger import assign
 from ftruntime.protocol.plan import Base, Durations, Kind, Plan
 
 REPLICAS, STREAMS, SAMPLES, LAG = 3, 9, 2, 6
+CONFIG = JobConfig(replicas=REPLICAS, streams=STREAMS, samples_per_step=SAMPLES, max_stream_lag=LAG)
+
+
+class AtOnce(Executor):
+    def submit(self, function, *arguments):
+        done = Future()
+        try:
+            done.set_result(function(*arguments))
+        except OSError as error:
+            done.set_exception(error)
+        return done
 
 
 class ToldSource:
@@ -27,13 +40,6 @@ class ToldSource:
 def sample_of(tokens):
     stream, index = tokens.decode().split("/")
     return int(stream), int(index)
-
-
-def make_loader(replica, source, ledger=(0,) * STREAMS, **options):
-    sampler = LedgerSampler(
-        ledger, replica=replica, replicas=REPLICAS, samples_per_step=SAMPLES, max_stream_lag=LAG
-    )
-    return StatefulLoader(source, sampler, **options)
 
 
 def make_plan(round, step, ledger, contributors):

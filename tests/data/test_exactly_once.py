@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
+from ftruntime.data import sample_ids
+from ftruntime.data.loader import Prefetcher
+from ftruntime.data.sampler import upcoming
 from ftruntime.protocol.ledger import advance
-from tests.data.jobs import REPLICAS, STREAMS, ToldSource, make_loader, make_plan, sample_of
+from tests.data.jobs import CONFIG, REPLICAS, STREAMS, AtOnce, ToldSource, make_plan, sample_of
 
 contributors = st.sets(st.integers(0, REPLICAS - 1), min_size=1).map(sorted)
 
@@ -26,7 +28,7 @@ class Job(RuleBasedStateMachine):
         self.source = ToldSource()
         self.chain = [((0,) * STREAMS, ())]  # (ledger after, samples trained) of each commit
         self.round = 0
-        self.loaders = [make_loader(r, self.source) for r in range(REPLICAS)]
+        self.loaders = [Prefetcher(self.source, 64, AtOnce()) for _ in range(REPLICAS)]
 
     @property
     def ledger(self):
@@ -38,19 +40,15 @@ class Job(RuleBasedStateMachine):
         plan = make_plan(self.round, len(self.chain) - 1, self.ledger, present)
         read = []
         for member, ranges in zip(plan.contributors, plan.ranges, strict=True):
-            read += [sample_of(t) for t in self.loaders[member.replica].read(ranges)]
-            self.loaders[member.replica].speculate(plan)
+            loader = self.loaders[member.replica]
+            read += [sample_of(loader.sample(sample)) for sample in sample_ids(ranges)]
+            loader.prefetch(sample_ids(next(upcoming(CONFIG, member.replica, plan))))
         return plan, tuple(read)
-
-    def follow(self):
-        for loader in self.loaders:
-            loader.follow(self.ledger)
 
     @rule(present=contributors)
     def commit(self, present):
         plan, read = self.run_round(present)
         self.chain.append((advance(self.ledger, plan.ranges_by_replica()), read))
-        self.follow()
 
     @rule(present=contributors)
     def abort(self, present):
@@ -59,23 +57,16 @@ class Job(RuleBasedStateMachine):
     @rule(depth=st.integers(1, 6))
     def roll_back(self, depth):
         del self.chain[max(1, len(self.chain) - depth) :]
-        self.follow()
 
-    @rule(lost=st.integers(0, REPLICAS - 1), donor=st.integers(0, REPLICAS - 1))
-    def restart(self, lost, donor):
-        state = json.dumps(self.loaders[donor].state_dict())
-        self.loaders[lost] = make_loader(lost, self.source)
-        self.loaders[lost].load_state_dict(json.loads(state))
+    @rule(lost=st.integers(0, REPLICAS - 1))
+    def restart(self, lost):
+        self.loaders[lost] = Prefetcher(self.source, 64, AtOnce())
 
     @invariant()
     def each_sample_below_its_cursor_was_trained_once(self):
         trained = Counter(sample for _, read in self.chain for sample in read)
         below = {(s, i) for s, cursor in enumerate(self.ledger) for i in range(cursor)}
         assert trained == dict.fromkeys(below, 1)
-
-    @invariant()
-    def every_replica_stands_at_the_ledger(self):
-        assert all(loader.state_dict() == {"ledger": list(self.ledger)} for loader in self.loaders)
 
 
 TestJob = Job.TestCase

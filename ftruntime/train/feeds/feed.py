@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 import torch.distributed as dist
 from msgspec.structs import replace
 
-from ftruntime.data import LedgerSampler, SampleId
-from ftruntime.data.sampler import batch_starts
+from ftruntime.data import SampleId
+from ftruntime.data.sampler import batch_starts, upcoming
 from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
@@ -134,7 +134,7 @@ class Feed(ABC):
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
         """Start the workers and do other slow preparation, before other replicas depend on this one."""
         self._share = share
-        self._sampler = LedgerSampler.for_job(config, share.replica)
+        self._job_config = config
 
     @abstractmethod
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
@@ -195,7 +195,7 @@ class Feed(ABC):
     def _upcoming(self, plan: Plan | None) -> Iterator[SampleRange]:
         if plan is not None:
             steps = max(self.until - plan.base.step - 1, 0) if self.until else None
-            for ranges in islice(self._sampler.upcoming(plan), steps):
+            for ranges in islice(upcoming(self._job_config, self._share.replica, plan), steps):
                 yield from ranges
 
     def _microbatches(self, ranges: Iterable[SampleRange]) -> Iterator[SampleId]:

@@ -7,11 +7,12 @@ from functools import partial
 from itertools import count, islice
 from pathlib import Path
 
-from ftruntime.data import SampleId, SampleSource, StatefulLoader, corpus_digest, sample_ids
+from ftruntime.data import SampleId, SampleSource, corpus_digest, sample_ids
+from ftruntime.data.loader import Prefetcher
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.protocol.plan import Plan
+from ftruntime.protocol.plan import Plan, beginning
 from ftruntime.threads import thread_pool
 
 from .content import sampled
@@ -43,7 +44,7 @@ class SourceFeed(Feed):
     def open(self, config: JobConfig, share: Share, checkpoints: Path | None = None) -> None:
         super().open(config, share)
         ahead = 2 * config.samples_per_step // share.ranks
-        self._loader = StatefulLoader(self._source, self._sampler, max_ahead=ahead, executor=self._thread)
+        self._loader = Prefetcher(self._source, ahead, self._thread)
 
     def batches(self, ranges: Sequence[SampleRange], plan: Plan | None) -> list[Batch]:
         """Return this rank's batch. Samples are dealt to the ranks in turn, and a thread prefetches those of
@@ -73,9 +74,8 @@ class SourceFeed(Feed):
     def probe(self) -> dict[str, str]:
         """Return a hash of the first ``_AUDITED`` samples of each data stream, for at most that many
         streams."""
-        firsts = (
-            SampleRange(stream, 0, _AUDITED) for stream in range(min(len(self._sampler.ledger), _AUDITED))
-        )
+        streams = len(beginning(self._job_config).ledger)
+        firsts = (SampleRange(stream, 0, _AUDITED) for stream in range(min(streams, _AUDITED)))
         return {f"the start of stream {r.stream}": f"{d:x}" for r in firsts if (d := self.digest([r]))}
 
     def close(self) -> None:
