@@ -12,7 +12,7 @@ from .points import POINTS, Point
 from .restart import RestartTime, draw_restart
 from .schedule import Schedule, check, dump, dumps, load, loads
 from .shape import JobShape, Rank
-from .targets import ranks_of, replica_of, replicas_of
+from .targets import ranks_of
 from .vocabulary import KINDS, AnyFault, Fault, Phase, kind_of
 
 __all__ = [
@@ -44,6 +44,4 @@ __all__ = [
     "load",
     "loads",
     "ranks_of",
-    "replica_of",
-    "replicas_of",
 ]

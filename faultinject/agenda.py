@@ -1,12 +1,11 @@
 """Tells a run which faults of its schedule are due now. Each fault is returned once.
 
-The driver queries it whenever the clock advances or a replica enters a phase of a step. The driver itself
-injects the faults.
+The driver queries it whenever a replica enters a phase of a step, or a rank reaches a point. The driver
+itself injects the faults, and sets timers for those that have a time.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 
 from .check import check_onset
@@ -15,17 +14,15 @@ from .vocabulary import AnyFault, Phase
 
 
 class Agenda:
-    """Holds a schedule's pending faults, and hands out each when its time, phase or point is reached.
+    """Holds a schedule's pending faults, and hands out each when its phase or point is reached.
 
-    Faults with the same time or phase are returned in the schedule's order. Querying a phase that has no
+    Faults with the same phase or point are returned in the schedule's order. Querying a phase that has no
     pending fault costs one dict lookup. Raises ScheduleError unless each fault has exactly one onset.
     """
 
     def __init__(self, schedule: Schedule) -> None:
         for index, fault in enumerate(schedule.faults):
             check_onset(fault, f"faults[{index}]")
-        timed = [fault for fault in schedule.faults if fault.at is not None]
-        self._timed = deque(sorted(timed, key=_onset))
         self._by_phase: dict[Phase, list[AnyFault]] = {}
         self._by_point: dict[str, list[AnyFault]] = {}
         for fault in schedule.faults:
@@ -33,17 +30,6 @@ class Agenda:
                 self._by_point.setdefault(fault.point, []).append(fault)
             if fault.phase is not None:
                 self._by_phase.setdefault(fault.phase, []).append(fault)
-
-    def next_time(self) -> float | None:
-        """Return the virtual time of the next timed fault in seconds, or None if none is left."""
-        return _onset(self._timed[0]) if self._timed else None
-
-    def due(self, now: float) -> tuple[AnyFault, ...]:
-        """Remove and return the timed faults whose time is ``now`` or earlier."""
-        taken: list[AnyFault] = []
-        while self._timed and _onset(self._timed[0]) <= now:
-            taken.append(self._timed.popleft())
-        return tuple(taken)
 
     def at_phase(self, replica: int, step: int, phase: Phase) -> tuple[AnyFault, ...]:
         """Remove and return the faults that are due now that ``replica`` is in ``phase`` of ``step``.
@@ -83,17 +69,6 @@ class Agenda:
     def waits_for(self, phase: Phase) -> bool:
         """Return whether any pending fault is triggered when a replica enters ``phase`` of a step."""
         return bool(self._by_phase.get(phase))
-
-    def pending(self) -> tuple[AnyFault, ...]:
-        """Return the faults that have not been due yet. At the end of a run, these never happened."""
-        by_phase = (fault for phase in Phase for fault in self._by_phase.get(phase, ()))
-        by_point = (fault for faults in self._by_point.values() for fault in faults)
-        return (*self._timed, *by_phase, *by_point)
-
-
-def _onset(fault: AnyFault) -> float:
-    assert fault.at is not None
-    return fault.at
 
 
 def _is_due(fault: AnyFault, replica: int, step: int) -> bool:

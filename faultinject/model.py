@@ -87,25 +87,22 @@ def interruptions(
     seed: int,
     mtbf_seconds: float | None = None,
     patterns: Patterns = PLAIN,
-    causes: tuple[Cause, ...] = CAUSES,
 ) -> Iterator[tuple[AnyFault, ...]]:
     """Yield random interruptions for ever, in order of time. Each is a tuple of faults.
 
     The gaps between them are Weibull distributed with mean ``mtbf_seconds`` (default: ``default_mtbf``). A
     Weibull shape of 1 is the exponential distribution; below 1, failures come in bursts. The failing rank is
-    drawn uniformly, and the cause by its percentage in ``causes``; ``patterns`` can change both. Equal
+    drawn uniformly, and the cause by its percentage in ``CAUSES``; ``patterns`` can change both. Equal
     arguments give the same sequence. Raises ScheduleError for invalid arguments.
     """
     mtbf = default_mtbf(shape) if mtbf_seconds is None else mtbf_seconds
     _positive("mtbf_seconds", mtbf)
     patterns.check(shape)
-    if not causes:
-        raise ScheduleError("causes: none given; give at least one")
     rng = Random(f"faultinject/interruptions/{seed}")
     if patterns.per_component:
         arrivals = component_interruptions(shape, rng, mtbf, patterns.weibull_shape)
     else:
-        arrivals = _job_interruptions(shape, rng, mtbf, patterns.weibull_shape or 1.0, causes)
+        arrivals = _job_interruptions(shape, rng, mtbf, patterns.weibull_shape or 1.0)
     hosts = shape.replicas * shape.hosts_per_replica
     offenders = Random(f"faultinject/offenders/{seed}").sample(range(hosts), patterns.offenders)
     return _patterned(shape, rng, arrivals, patterns, offenders)
@@ -118,7 +115,6 @@ def draw(
     seed: int,
     mtbf_seconds: float | None = None,
     patterns: Patterns = PLAIN,
-    causes: tuple[Cause, ...] = CAUSES,
 ) -> Schedule:
     """Draw a schedule of the failures within ``horizon_seconds``. A longer horizon only adds to its end.
 
@@ -126,9 +122,7 @@ def draw(
     """
     _positive("horizon_seconds", horizon_seconds)
     faults: list[AnyFault] = []
-    for interruption in interruptions(
-        shape, seed=seed, mtbf_seconds=mtbf_seconds, patterns=patterns, causes=causes
-    ):
+    for interruption in interruptions(shape, seed=seed, mtbf_seconds=mtbf_seconds, patterns=patterns):
         onset = interruption[0].at
         assert onset is not None
         if onset > horizon_seconds:
@@ -143,15 +137,13 @@ def draw(
     )
 
 
-def _job_interruptions(
-    shape: JobShape, rng: Random, mtbf: float, weibull_shape: float, causes: tuple[Cause, ...]
-) -> Iterator[Arrival]:
+def _job_interruptions(shape: JobShape, rng: Random, mtbf: float, weibull_shape: float) -> Iterator[Arrival]:
     scale = mtbf / math.gamma(1 + 1 / weibull_shape)  # so that the mean is the mtbf
     now = 0.0
     while True:
         now += rng.weibullvariate(scale, weibull_shape)
         rank = shape.rank_at(rng.randrange(shape.ranks))
-        yield now, rank, pick(rng, causes)
+        yield now, rank, pick(rng, CAUSES)
 
 
 def _patterned(

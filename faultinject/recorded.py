@@ -19,30 +19,15 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
 from .cause_names import cause_of
 from .causes import uniform
 from .errors import ScheduleError
-from .records.read import SAME_FAILURE_SECONDS, Event, Found, read_record
+from .records.read import SAME_FAILURE_SECONDS, Event
 from .shape import RANKS_PER_HOST, Host, JobShape, host_of
 from .vocabulary import AnyFault, Crash, GpuBroken, Hang, LauncherDelay, LinkFlap
-
-__all__ = [
-    "Event",
-    "Found",
-    "gap_seconds",
-    "hot_spot",
-    "period_seconds",
-    "placed",
-    "read_events",
-    "read_record",
-    "replayed",
-    "strike_seconds",
-    "window_seconds",
-]
 
 MOST_COPIES = 1024
 OF_ONE_GPU = ("HBM3 memory", "PCIe device", "faulty GPU compute")
@@ -69,14 +54,6 @@ class _Strike(NamedTuple):
     seconds: float
     place: float
     event: Event
-
-
-def read_events(path: Path) -> tuple[Event, ...]:
-    """Return the failures of a log in order of time.
-
-    Raises ScheduleError, whose message begins with the path and the line, for anything wrong with it.
-    """
-    return read_record(path)[0]
 
 
 def gap_seconds(events: Sequence[Event]) -> float:

@@ -73,16 +73,6 @@ class HasTarget(Protocol):
     def target(self) -> Target: ...
 
 
-def replica_of(fault: HasTarget) -> int | None:
-    """Return the replica that ``fault`` hits first, or None if it aims at no single replica."""
-    return fault.target().replica
-
-
-def replicas_of(fault: HasTarget, shape: JobShape) -> frozenset[int]:
-    """Return the replicas of a job of ``shape`` in which ``fault`` hits at least one rank."""
-    return fault.target().replicas(shape)
-
-
 def ranks_of(fault: HasTarget, shape: JobShape) -> tuple[Rank, ...]:
     """Return the ranks of a job of ``shape`` that ``fault`` hits, as (replica, position)."""
     return fault.target().ranks(shape)

@@ -12,12 +12,10 @@ from collections.abc import Sequence
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from ftruntime.data import TextFileCorpus, corpus_digest
+from ftruntime.data import corpus_digest
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.seams import Corpus
-
-__all__ = ["LOCALES", "FakerCorpus", "Readable", "Samples", "TextFileCorpus"]
 
 if TYPE_CHECKING:
     from faker import Faker

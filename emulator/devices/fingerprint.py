@@ -24,7 +24,7 @@ from ftruntime.seams import Corpus, Launched, Ranges
 from ..engine.hashing import GOLDEN, MASK, ODD, mix, unmix
 from .compute_time import ComputeModel, Slowdown, Stream, done_at
 from .fingerprint_ring import Exchange, HeldRound
-from .hardware import MemoryConfig, TensorConfig
+from .hardware import MemoryConfig
 from .memory import Memory, OutOfMemory
 
 _TWO_DOUBLES, _TWO_BITS = struct.Struct("<2d"), struct.Struct("<2Q")
@@ -50,7 +50,6 @@ class Shared(NamedTuple):
     retention: str
     memory: MemoryConfig
     compute: ComputeModel
-    tensor: TensorConfig = TensorConfig()
     samples_per_step: int = 0
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import Literal
 
 import msgspec
 
@@ -103,18 +102,6 @@ class MemoryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def slots_bytes(ftar: Ftar) -> int:
     """Return the bytes of GPU memory that the ring's send and receive slots take."""
     return 2 * ftar.slots * ftar.chunk_bytes
-
-
-class TensorConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Configures the small model that is trained when emulated GPUs use real tensors. Each bucket has
-    ``elements`` numbers, and a ``max_norm`` of 0 turns clipping off."""
-
-    elements: int = 64
-    dtype: Literal["float64", "float32"] = "float64"
-    optimizer: Literal["adamw", "sgd"] = "adamw"
-    lr: float = 0.01
-    weight_decay: float = 0.01
-    max_norm: float = 0.0
 
 
 def _at_least(name: str, value: float, least: float) -> None:

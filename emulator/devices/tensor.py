@@ -24,8 +24,10 @@ from ftruntime.seams import Corpus
 
 from ..engine.hashing import GOLDEN, mix
 from .fingerprint import FingerprintDevice, Shared, State, adjacent_bits
-from .hardware import TensorConfig
 from .tensor_ring import TensorExchange, TensorHeld
+
+ELEMENTS = 64  # in each bucket
+LEARNING_RATE = WEIGHT_DECAY = 0.01
 
 
 class TensorDevice(FingerprintDevice):
@@ -41,16 +43,15 @@ class TensorDevice(FingerprintDevice):
         return int.from_bytes(checksum(self.state), "little")
 
     def _gradients(self, corpus: Corpus) -> Any:
-        counts, total = count_bytes(corpus, self.shared.tensor)
-        elements = self.shared.tensor.elements
+        counts, total = count_bytes(corpus)
         grads = []
-        for bucket, params in enumerate(self._parts()[0].view(-1, elements).unbind()):
-            wanted = counts.roll(shift(self.position, bucket)).repeat(-(-elements // 256))[:elements]
+        for bucket, params in enumerate(self._parts()[0].view(-1, ELEMENTS).unbind()):
+            wanted = counts.roll(shift(self.position, bucket))[:ELEMENTS]
             grads.append(params * float(total) - wanted)
         return self._poisoned(torch.cat(grads))
 
     def _by_bucket(self, grads: Any) -> Any:
-        return grads.view(-1, self.shared.tensor.elements).unbind()
+        return grads.view(-1, ELEMENTS).unbind()
 
     def _added(self, kept: Any, grads: Any) -> Any:
         return kept + grads
@@ -66,7 +67,7 @@ class TensorDevice(FingerprintDevice):
         return grads
 
     def _corrupt(self, grads: Any) -> None:
-        bits = grads[:1].view(torch.int64 if grads.dtype == torch.float64 else torch.int32)
+        bits = grads[:1].view(torch.int64)
         bits ^= adjacent_bits(self.flip, self.flip_bits, 8 * grads.element_size() - 1)
 
     def _overflow(self, grads: Any) -> None:
@@ -97,11 +98,10 @@ class TensorDevice(FingerprintDevice):
         return TensorHeld(geometry, index, self._zeros())
 
     def _zeros(self) -> Tensor:
-        config = self.shared.tensor
-        return torch.zeros(config.elements * len(self.shared.bucket_bytes), dtype=dtype(config))
+        return torch.zeros(ELEMENTS * len(self.shared.bucket_bytes), dtype=torch.float64)
 
     def _scalars(self, reduced: Any) -> tuple[float, ...]:
-        return (float(reduced.double().square().sum()),)
+        return (float(reduced.square().sum()),)
 
     def _updated(
         self, round: Round, reduced: Any, divisor: int, lr_factor: float, scalars: Sequence[float]
@@ -109,11 +109,12 @@ class TensorDevice(FingerprintDevice):
         """Return the state after one real optimizer step, or unchanged if the squared norm is not finite."""
         if skipped(scalars):
             return self.state
-        config = self.shared.tensor
         params, first, second = (part.clone() for part in self._parts())
-        params.grad = mean(config, reduced, divisor, scalars)
+        params.grad = reduced / divisor
         steps = self.state[:1].clone().to(torch.float32).squeeze()
-        _optimize(config, lr_factor, params, {"step": steps, "exp_avg": first, "exp_avg_sq": second})
+        optimizer = torch.optim.AdamW([params], lr=LEARNING_RATE * lr_factor, weight_decay=WEIGHT_DECAY)
+        optimizer.state[params] = {"step": steps, "exp_avg": first, "exp_avg_sq": second}
+        optimizer.step()
         return torch.cat([self.state[:1] + 1, params.detach(), first, second])
 
     def _cut(self, state: State, index: int) -> Any:
@@ -127,49 +128,30 @@ class TensorDevice(FingerprintDevice):
         return torch.cat([content for _, (content, _) in sorted(parts.items())])
 
     def grads_for_log(self) -> Any:
-        return self._grads.view(-1, self.shared.tensor.elements).tolist()
+        return self._grads.view(-1, ELEMENTS).tolist()
 
     def reduced_for_log(self, round: Round) -> Any:
-        return self.buffer(round).reduced().view(-1, self.shared.tensor.elements).tolist()
-
-
-def mean(config: TensorConfig, sums: Tensor, divisor: int, scalars: Sequence[float]) -> Tensor:
-    """Return a round's mean gradient, clipped to ``max_norm``. ``scalars[0]`` is the sums' squared norm."""
-    grads = sums / divisor
-    if config.max_norm > 0.0 and scalars:
-        grads *= min(1.0, config.max_norm * divisor / max(math.sqrt(scalars[0]), 1e-300))
-    return grads
-
-
-def _optimize(config: TensorConfig, lr_factor: float, params: Tensor, state: dict[str, Tensor]) -> None:
-    lr = config.lr * lr_factor
-    if config.optimizer == "sgd":
-        torch.optim.SGD([params], lr=lr, weight_decay=config.weight_decay).step()
-        return
-    optimizer = torch.optim.AdamW([params], lr=lr, weight_decay=config.weight_decay)
-    optimizer.state[params] = state
-    optimizer.step()
+        return self.buffer(round).reduced().view(-1, ELEMENTS).tolist()
 
 
 def _flip(number: Tensor, count: int = 1) -> None:
     """Flip ``count`` bits in the mantissa of a tensor that has one element."""
-    bits = number.view(torch.int64 if number.dtype == torch.float64 else torch.int32)
+    bits = number.view(torch.int64)
     bits ^= adjacent_bits(20, count, 21)
 
 
 def initial_state(shared: Shared, position: int) -> Tensor:
     """Return the initial parameters and optimizer state of a rank. They depend only on seed and position."""
-    config = shared.tensor
     draw = torch.Generator().manual_seed(mix(shared.seed * GOLDEN + position + 1) >> 1)
-    size = config.elements * len(shared.bucket_bytes)
+    size = ELEMENTS * len(shared.bucket_bytes)
     params = torch.randn(size, generator=draw, dtype=torch.float64) * 0.1
-    return torch.cat([torch.zeros(1), params, torch.zeros(2 * size)]).to(dtype(config))
+    return torch.cat([torch.zeros(1), params, torch.zeros(2 * size)]).to(torch.float64)
 
 
-def count_bytes(corpus: Corpus, config: TensorConfig) -> tuple[Tensor, int]:
+def count_bytes(corpus: Corpus) -> tuple[Tensor, int]:
     """Return how often each byte value occurs in the samples, and the total number of bytes."""
     tokens = torch.frombuffer(bytearray(corpus.tokens()), dtype=torch.uint8).to(torch.int64)
-    return torch.bincount(tokens, minlength=256).to(dtype(config)), len(tokens)
+    return torch.bincount(tokens, minlength=256).to(torch.float64), len(tokens)
 
 
 def shift(position: int, bucket: int) -> int:
@@ -187,10 +169,6 @@ def cut(state: Tensor, index: int, ranges: int) -> tuple[Tensor, bytes]:
     size = -(-len(state) // ranges)
     content = state[index * size : (index + 1) * size].clone()
     return content, checksum(content)
-
-
-def dtype(config: TensorConfig) -> torch.dtype:
-    return torch.float64 if config.dtype == "float64" else torch.float32
 
 
 def checksum(tensor: Tensor) -> bytes:

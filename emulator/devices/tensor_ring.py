@@ -209,10 +209,6 @@ class TensorExchange:
         for place in self._layout.finished[self.done : count]:
             self._sums.put(place, totals[place])
 
-    @property
-    def complete(self) -> bool:
-        return self._sums.complete
-
 
 class TensorHeld:
     """Collects a round's sums at a learner. ``like`` is a flat tensor of their size and type."""
@@ -230,10 +226,6 @@ class TensorHeld:
 
     def reduced(self) -> Tensor:
         return self._sums.whole()
-
-    @property
-    def complete(self) -> bool:
-        return self._sums.complete
 
 
 class Sums:
@@ -260,10 +252,6 @@ class Sums:
     @property
     def count(self) -> int:
         return len(self.pieces) - self._left
-
-    @property
-    def complete(self) -> bool:
-        return not self._left
 
     def whole(self) -> Tensor:
         """Return all pieces as one flat tensor, which is cached until another piece arrives."""

@@ -33,9 +33,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any, Literal
 
-from ftruntime.observe.stalls import PHASES, TOLERANCE, Mark, lost_time, still_unnoticed
-
-__all__ = ["PHASES", "TOLERANCE", "Gap", "Stalls", "Timeline", "attribute"]
+from ftruntime.observe.stalls import PHASES, Mark, lost_time, still_unnoticed
 
 Entry = Any  # [kind, seconds, ...fields]
 Member = tuple[int, int]

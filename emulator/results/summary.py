@@ -14,10 +14,10 @@ import msgspec
 from conformance.checker.tables import guarantees_table, invariants_table, titled_table
 from faultinject import AnyFault, causes_seen, kind_of
 from ftruntime.compiled import core_in_use
-from ftruntime.observe.stalls import cause_words
+from ftruntime.observe.stalls import PHASES, cause_words
 
 from ..config.settings import RunSettings
-from .lost_time import PHASES, Stalls
+from .lost_time import Stalls
 
 if TYPE_CHECKING:
     from rich.console import Console

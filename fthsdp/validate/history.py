@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-from emulator.results.lost_time import TOLERANCE, Stalls, Timeline
+from emulator.results.lost_time import Stalls, Timeline
+from ftruntime.observe.stalls import TOLERANCE
 
 TRAINING, CATCHING_UP, DOWN = "training", "catching up", "down"
 

@@ -18,7 +18,8 @@ from faultinject import JobShape, ScheduleError
 from faultinject.cause_names import EFFECTS
 from faultinject.errors import choose, shown
 from faultinject.model import Patterns
-from faultinject.recorded import gap_seconds, read_record
+from faultinject.recorded import gap_seconds
+from faultinject.records.read import read_record
 from faultinject.records.rows import printable
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError

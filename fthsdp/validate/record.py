@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator
 
 import faultinject
 from faultinject.cause_names import EFFECTS
-from faultinject.recorded import Event, Found, gap_seconds, hot_spot
+from faultinject.recorded import gap_seconds, hot_spot
+from faultinject.records.read import Event, Found
 from faultinject.records.rows import printable
 
 from .job import PlannedJob, Source

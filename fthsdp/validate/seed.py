@@ -14,11 +14,12 @@ from msgspec.structs import replace
 from conformance.checker import LogReader
 from emulator.config.settings import RunSettings
 from emulator.emulation import Emulation
-from emulator.results.lost_time import PHASES, Stalls, Timeline
+from emulator.results.lost_time import Stalls, Timeline
 from emulator.results.run_folder import EVENTS, TRACE, RunDir
 from emulator.runs.progress import Progress, Running
 from emulator.runs.run import RunError, run
 from faultinject.spares import Interruption
+from ftruntime.observe.stalls import PHASES
 from ftruntime.protocol.errors import ConfigError
 
 from ._failure_kinds import CALM_STEPS, LATE, StruckJob, kinds_drawn

@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from faultinject.recorded import BOOT_SECONDS, Event, period_seconds, placed, window_seconds
+from faultinject.recorded import BOOT_SECONDS, period_seconds, placed, window_seconds
+from faultinject.records.read import Event
 from faultinject.vocabulary import Crash, Hang
 
 from .emulated import away_seconds, drawn_faults

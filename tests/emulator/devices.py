@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 
 from emulator.devices.compute_time import ComputeConfig, ComputeModel
-from emulator.devices.fingerprint import Shared, TensorConfig
+from emulator.devices.fingerprint import Shared
 from emulator.devices.hardware import MemoryConfig
 from emulator.devices.memory import OutOfMemory
 from ftruntime.protocol.ledger import SampleRange
@@ -21,9 +21,9 @@ TIMES = ComputeConfig(
 GRADS = sum(BUCKETS)
 
 
-def shared(memory=MEMORY, times=TIMES, retention="device", tensor=None, seed=7):
+def shared(memory=MEMORY, times=TIMES, retention="device", seed=7):
     model = ComputeModel(times, len(BUCKETS), seed)
-    return Shared(seed, BUCKETS, 64, 3, retention, memory, model, tensor or TensorConfig())
+    return Shared(seed, BUCKETS, 64, 3, retention, memory, model)
 
 
 def corpus(text=b"some tokens", digest=99):

@@ -7,7 +7,6 @@ import math
 import pytest
 import torch
 
-from emulator.devices.fingerprint import TensorConfig
 from emulator.devices.tensor import TensorDevice
 from ftruntime.protocol.geometry import geometry
 from tests.tools.device_suite.ring import run_ring, run_tap
@@ -15,13 +14,12 @@ from tests.tools.device_suite.ring import run_ring, run_tap
 from .devices import BUCKETS, RANGES, corpus, shared
 
 ROOT = "0" * 32
-CONFIGS = [TensorConfig(dtype=d, optimizer=o) for d in ("float64", "float32") for o in ("adamw", "sgd")]
 
 
 @pytest.fixture
 def make():
-    def device(replica=0, config=None, seed=7):
-        return TensorDevice(replica, 3, shared(tensor=config or TensorConfig(), seed=seed), ROOT)
+    def device(replica=0, seed=7):
+        return TensorDevice(replica, 3, shared(seed=seed), ROOT)
 
     return device
 
@@ -48,10 +46,9 @@ def _step(devices, round=1, learner=None, tokens=None):
     return grads, reduced
 
 
-@pytest.mark.parametrize("config", CONFIGS)
 @pytest.mark.parametrize("members", [1, 2, 3])
-def test_all_members_and_learners_get_the_same_bits(make, config, members):
-    devices, learner = [make(r, config) for r in range(members)], make(9, config)
+def test_all_members_and_learners_get_the_same_bits(make, members):
+    devices, learner = [make(r) for r in range(members)], make(9)
     before = learner.digest()
     for round in (1, 2, 3):
         grads, reduced = _step(devices, round, learner)
@@ -74,8 +71,10 @@ def test_the_devices_adamw_matches_torchs(make):
     assert torch.equal(_params(device), params)
 
 
-def test_training_on_the_tensor_device_lowers_the_loss(make):
-    device = make(config=TensorConfig(lr=0.05, weight_decay=0.0))
+def test_training_on_the_tensor_device_lowers_the_loss(make, monkeypatch):
+    monkeypatch.setattr("emulator.devices.tensor.LEARNING_RATE", 0.05)
+    monkeypatch.setattr("emulator.devices.tensor.WEIGHT_DECAY", 0.0)
+    device = make()
 
     def loss():
         device.launch(RANGES, corpus(b"aab"), False, 0.0)
@@ -88,21 +87,8 @@ def test_training_on_the_tensor_device_lowers_the_loss(make):
     assert loss() < start / 100
 
 
-def test_clipping_bounds_the_gradient(make):
-    free, tight = (
-        make(config=TensorConfig(optimizer="sgd", weight_decay=0.0)),
-        make(config=TensorConfig(optimizer="sgd", weight_decay=0.0, max_norm=1e-3)),
-    )
-    start = _params(free)
-    for device in (free, tight):
-        _step([device])
-    moved = [float((_params(d) - start).norm()) for d in (free, tight)]
-    assert moved[1] == pytest.approx(0.01 * 1e-3) and moved[0] > 10 * moved[1]
-
-
-@pytest.mark.parametrize("config", CONFIGS)
-def test_a_tensor_state_is_transferred_in_ranges(make, config):
-    donor, catcher = make(0, config), make(1, config, seed=8)
+def test_a_tensor_state_is_transferred_in_ranges(make):
+    donor, catcher = make(0), make(1, seed=8)
     old = donor.digest()
     donor.freeze(ROOT, 0.0)
     _step([donor])

@@ -141,22 +141,3 @@ def test_the_garbage_collector_is_restored_after_a_run():
         assert any(found is existing for found in gc.get_objects(generation=2))
     assert gc.get_threshold() == before
     assert not any(found is frozen for found in gc.get_objects())
-
-
-def test_events_due_during_a_pause_run_in_order_when_the_process_resumes():
-    kernel, seen = Kernel(lookahead=1.0), []
-    record = _recorder(kernel, seen)
-    lane = kernel.lane(0)
-    kernel.at(2.0, record, "second")
-    kernel.at(1.0, record, "first")
-    kernel.in_order(1.0, "key", record, "ordered")
-    lane.at(1.5, record, "lane")
-    kernel.at(5.0, record, "at five")
-    lane.at(9.0, record, "lane at nine")
-    kernel.at(9.0, record, "at nine")
-    kernel.postpone(5.0)
-    assert (kernel.pending, kernel.next_time) == (7, 5.0)
-    kernel.run()
-    outside = [event for event in seen if not event[1].startswith("lane")]
-    assert outside == [(5.0, "first"), (5.0, "second"), (5.0, "at five"), (5.0, "ordered"), (9.0, "at nine")]
-    assert [event for event in seen if event[1].startswith("lane")] == [(5.0, "lane"), (9.0, "lane at nine")]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from emulator.results.lost_time import PHASES, attribute
+from emulator.results.lost_time import attribute
+from ftruntime.observe.stalls import PHASES
 from tests.conformance.log_builder import good_log
 
 A, B, C = (0, 1), (1, 1), (2, 1)

@@ -140,5 +140,5 @@ def test_computing_tensor_sums_directly_equals_summing_chunk_by_chunk(members):
             c.finish(count, shares.totals())
             assert c.done == count
         for other in (b, c):
-            assert other.complete and torch.equal(a.reduced(), other.reduced())
+            assert other.done == a.done and torch.equal(a.reduced(), other.reduced())
             assert all(torch.equal(a.finished(i), other.finished(i)) for i in range(shape.finished_total))

@@ -26,7 +26,6 @@ from faultinject import (
     kind_of,
     loads,
     ranks_of,
-    replica_of,
 )
 from faultinject.causes import strike
 from faultinject.components import COMPONENTS
@@ -79,7 +78,7 @@ def test_one_fault_of_an_interruption_carries_its_cause(cause):
     for _ in range(50):
         faults = strike(cause, rng, (2, 9), 10.0)
         assert [fault.cause for fault in faults if fault.cause] == [cause.name]
-        assert {(replica_of(fault), fault.at) for fault in faults} == {(2, 10.0)}
+        assert {(fault.target().replica, fault.at) for fault in faults} == {(2, 10.0)}
 
 
 def test_a_reboot_delays_the_launcher_before_it_crashes_the_host():
@@ -107,7 +106,7 @@ def test_a_weibull_shape_changes_the_spread_and_not_the_mean():
 
 
 def test_every_replica_is_hit_equally_often():
-    hits = Counter(replica_of(fault) for fault in NAMED)
+    hits = Counter(fault.target().replica for fault in NAMED)
     assert sorted(hits) == list(range(12))
     assert all(count == pytest.approx(len(NAMED) / 12, rel=0.1) for count in hits.values())
 
@@ -153,7 +152,6 @@ def test_drawn_faults_form_a_valid_schedule():
         ),
         ({"patterns": Patterns(bursts=1.5)}, "bursts: 1.5 does not fit; give a share, 0 to 1"),
         ({"patterns": Patterns(offenders=97)}, "offenders: 97 does not fit; the job has 96 hosts"),
-        ({"causes": ()}, "causes: none given; give at least one"),
         (
             {"mtbf_seconds": 0.01, "horizon_seconds": 1e5},
             "horizon_seconds: 100000 with mtbf_seconds 0.01 gives more than 100000 faults; "
@@ -203,12 +201,11 @@ def test_communicator_init_times_match_the_published_sizes(ranks, seconds):
 
 def test_restart_times_stay_in_the_published_ranges():
     times = [draw_restart(8192, seed=1, replica=r, life=n) for r in range(12) for n in range(50)]
-    assert all(20 <= time.allocation.seconds <= 40 for time in times)
-    assert all(120 <= time.first_step.seconds <= 240 for time in times)
-    assert {time.communicator_init.seconds for time in times} == {8.5}
+    assert all(20 <= time.allocation <= 40 for time in times)
+    assert all(120 <= time.first_step <= 240 for time in times)
+    assert {time.communicator_init for time in times} == {8.5}
     assert mean(time.seconds for time in times) == pytest.approx(30 + 8.5 + 180, rel=0.03)
-    assert len({(time.allocation.seconds, time.first_step.seconds) for time in times}) == len(times)
-    assert all("2602.00277" in part.source for part in (times[0].allocation, times[0].first_step))
+    assert len({(time.allocation, time.first_step) for time in times}) == len(times)
 
 
 def test_a_replica_without_ranks_has_no_restart():

@@ -7,7 +7,8 @@ from itertools import islice
 import pytest
 
 from faultinject import JobShape, ScheduleError
-from faultinject.recorded import Event, gap_seconds, read_events, replayed
+from faultinject.recorded import gap_seconds, replayed
+from faultinject.records.read import Event, read_record
 from faultinject.vocabulary import Crash, LauncherDelay
 
 SHAPE = JobShape(replicas=2, ranks_per_replica=16)
@@ -30,7 +31,7 @@ JobID|State|End|FailedNode|NodeList
 
 def _events(tmp_path, text):
     (tmp_path / "record").write_text(text)
-    return read_events(tmp_path / "record")
+    return read_record(tmp_path / "record")[0]
 
 
 def test_a_failure_table_is_sorted_by_time(tmp_path):
@@ -64,7 +65,7 @@ def test_a_mistake_is_named_with_its_line(tmp_path, text, said):
 
 def test_a_missing_file_is_refused(tmp_path):
     with pytest.raises(ScheduleError, match="cannot be read"):
-        read_events(tmp_path / "none")
+        read_record(tmp_path / "none")
 
 
 def test_a_replayed_record_hits_the_same_host_again_and_wraps_around(tmp_path):

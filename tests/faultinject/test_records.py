@@ -11,7 +11,8 @@ import pytest
 
 from faultinject import JobShape, ScheduleError
 from faultinject.cause_names import cause_of
-from faultinject.recorded import gap_seconds, read_record, replayed
+from faultinject.recorded import gap_seconds, replayed
+from faultinject.records.read import read_record
 
 # Three failures, an hour apart, on three hosts.
 SAME = {

@@ -51,9 +51,7 @@ def test_a_restart_of_a_given_length_keeps_the_proportions_of_its_parts():
     drawn = draw_restart(8192, seed=1, replica=2, life=3)
     asked = draw_restart(8192, seed=1, replica=2, life=3, seconds=600)
     assert asked.seconds == pytest.approx(600, abs=0.01)
-    assert asked.first_step.seconds / asked.seconds == pytest.approx(
-        drawn.first_step.seconds / drawn.seconds, abs=1e-4
-    )
+    assert asked.first_step / asked.seconds == pytest.approx(drawn.first_step / drawn.seconds, abs=1e-4)
 
 
 def test_a_job_without_gpus_is_refused():

@@ -11,19 +11,7 @@ from typing import get_args
 
 import pytest
 
-from faultinject import (
-    KINDS,
-    AnyFault,
-    JobShape,
-    Schedule,
-    dump,
-    dumps,
-    kind_of,
-    load,
-    loads,
-    ranks_of,
-    replica_of,
-)
+from faultinject import KINDS, AnyFault, JobShape, Schedule, dump, dumps, kind_of, load, loads, ranks_of
 from faultinject.vocabulary import Crash, Partition, Pause, Phase, Slow, StoreAway, Zombie
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -85,7 +73,7 @@ def test_each_fault_hits_the_expected_ranks():
         StoreAway(duration=1.0, at=0.0): (None, []),
     }
     for fault, (replica, ranks) in hits.items():
-        assert replica_of(fault) == replica
+        assert fault.target().replica == replica
         assert list(ranks_of(fault, small)) == ranks
 
 

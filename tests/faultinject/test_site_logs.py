@@ -9,7 +9,8 @@ import pytest
 
 from faultinject import ScheduleError
 from faultinject.cause_names import read_cause
-from faultinject.recorded import gap_seconds, read_record
+from faultinject.recorded import gap_seconds
+from faultinject.records.read import read_record
 from faultinject.records.rows import Columns, Hints
 from faultinject.records.times import read_duration
 

@@ -8,7 +8,7 @@ from datetime import datetime
 import pytest
 
 from faultinject import ScheduleError
-from faultinject.recorded import read_record
+from faultinject.records.read import read_record
 from faultinject.records.rows import Hints
 
 LOG = """\

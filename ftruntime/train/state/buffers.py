@@ -228,11 +228,6 @@ class Buffers:
                 say(f"buffer {name} has grown, and is taken for a cache that a restart may reset")
             self._caches[name] = tensor, version, changes
 
-    def changed(self) -> str:
-        """Return the name of a buffer that the body has changed, or "". This waits for the device."""
-        blocks = (block for block in self._blocks if not same(block.live(), block.values))
-        return next((b.name for block in blocks for b in block.buffers if b.moved()), "")
-
     def changed_constant(self) -> str:
         """Return the name of a stored constant that has other values than at the last update, or "". The
         state has no copy of those, and a collective writes to one without changing its version."""
