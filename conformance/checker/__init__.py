@@ -5,9 +5,9 @@ from .entries import BadEntry, Entry
 from .invariant import Violation
 from .narrative import narrate
 from .reader import CorruptLog, LogReader
-from .run import Checker, InvariantResult, Result, check, check_file
+from .run import Checker, InvariantResult, Result, check
 
 __all__ = [
     "BadEntry", "Checker", "CorruptLog", "Entry", "InvariantResult", "LogReader", "Result", "Violation",
-    "check", "check_file", "narrate",
+    "check", "narrate",
 ]  # fmt: skip

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from operator import itemgetter
 from pathlib import Path
 from typing import BinaryIO
@@ -116,22 +116,3 @@ def _is_torn(payload: bytes, file: BinaryIO) -> bool:
     with contextlib.suppress(zlib.error):
         inflater.decompress(payload, MAX_BLOCK)
     return not inflater.eof
-
-
-def write(path: str | Path, entries: Iterable[Entry], block: int = 65_536) -> None:
-    """Write ``entries`` to a log file. This is for logs that were built by hand, shortened or split."""
-    with Path(path).open("wb") as file:
-        pending: list[Entry] = []
-        for entry in entries:
-            pending.append(entry)
-            if len(pending) == block:
-                file.write(pack(pending))
-                pending = []
-        if pending:
-            file.write(pack(pending))
-
-
-def pack(entries: list[Entry]) -> bytes:
-    """Encode ``entries`` as one block of a log: its length, then the compressed msgpack array."""
-    payload = zlib.compress(msgspec.msgpack.encode(entries), 1)
-    return len(payload).to_bytes(4, "little") + payload

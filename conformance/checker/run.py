@@ -6,10 +6,8 @@ that saw nothing has shown nothing. What a run should have exercised is read off
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from .agreement import Agreement
@@ -322,18 +320,3 @@ def check(entries: Iterable[Entry]) -> Result:
     for entry in stream:
         checker.observe(entry)
     return checker.finish(entries.truncated if isinstance(entries, LogReader) else "")
-
-
-def check_file(path: str | Path) -> Result:
-    """Check the log at ``path``, block by block. Raises BadEntry, CorruptLog, OSError.
-
-    The cyclic garbage collector is disabled meanwhile: entries are lists of lists without cycles, and
-    scanning them repeatedly would cost more than checking them.
-    """
-    resting = gc.isenabled()
-    gc.disable()
-    try:
-        return check(LogReader(path))
-    finally:
-        if resting:
-            gc.enable()

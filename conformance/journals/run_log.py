@@ -82,18 +82,11 @@ def _read_json(path: Path, known_format: int) -> bytes:
     return content
 
 
-def whole_log(folder: Path) -> list[Entry]:
-    """Return the complete event log of a job that has finished or was stopped.
-
-    Raises OSError, CorruptLog, DamagedLog and msgspec.DecodeError.
-    """
-    return list(streamed_log(folder))
-
-
 def streamed_log(folder: Path) -> Iterator[Entry]:
-    """Yield a job's merged event log in constant memory. Raises as ``whole_log`` does, and sqlite3.Error.
+    """Yield a job's merged event log in constant memory.
 
     The first entry lists gaps in the processes' logs under ``missing``, and warnings under ``caveats``.
+    Raises OSError, CorruptLog, DamagedLog, msgspec.DecodeError and sqlite3.Error.
     """
     refuse_uncheckable(folder)
     logs = read_logs(folder)
@@ -163,11 +156,6 @@ def _apply_folding(entry: Entry, folding: Folding, counts: dict[int, int]) -> No
         entry[6:] = count, {name: count * value for name, value in entry[7].items()}
     elif entry[0] == "crash" and entry[5] != INJECTED:
         entry[4] = folding.launched[entry[4]]
-
-
-def entries_of(folder: Path) -> list[Entry]:
-    """Return the entries of all processes of the run in ``folder``, ordered by time."""
-    return list(merge(read_logs(folder)).entries)
 
 
 def read_logs(folder: Path) -> Logs:
@@ -256,14 +244,6 @@ class _Lives:
         lives = sorted(self._newest.items())
         running = self.held.keys() - self._left  # a journal may be lost together with the launcher's
         return [[*life, *self.held.get(life, (0, "")), life in running] for life in lives]
-
-
-def state_of(entries: list[Entry], replica: int, life: int) -> tuple[int, str]:
-    """Return the last (step, lineage) that rank 0 of this life held."""
-    lives = _Lives()
-    for entry in entries:
-        lives.add(entry)
-    return lives.held.get((replica, life), (0, ""))
 
 
 def meta_of(config: JobConfig, hangs: bool = False) -> dict[str, Any]:

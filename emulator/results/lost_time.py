@@ -27,7 +27,6 @@ A shrunk replica counts in proportion to its samples. Its expected time follows 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median
@@ -222,14 +221,6 @@ class Timeline:
         effective = min(1.0, useful / self.now) if self.now > 0 else 0.0
         lost, shrunk = _lost(self.gaps, expected), self._lacked / self.replicas * expected
         return Stalls(expected, lost, effective, self.rounds, commits, self.rolled_back, shrunk)
-
-
-def attribute(entries: Iterable[Entry], steps: int | None = None) -> Stalls:
-    """Compute the lost and effective training time from a whole log. ``steps`` is the run's target step."""
-    timeline = Timeline(steps)
-    for entry in entries:
-        timeline.observe(entry)
-    return timeline.finish()
 
 
 def _expected(gaps: list[Gap]) -> float:

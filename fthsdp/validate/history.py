@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -118,11 +117,3 @@ class Watcher:
         spans = sorted(self._spans, key=lambda span: (span.replica, span.begin))
         history = History(now, self.timeline.replicas, spans, self._strikes, found, self._catch_ups)
         return history, stalls
-
-
-def watch(entries: Iterable[Entry], steps: int | None = None) -> tuple[History, Stalls]:
-    """Return a run's timeline and its lost time, from its event log. ``steps`` is the run's target length."""
-    watcher = Watcher(steps)
-    for entry in entries:
-        watcher.observe(entry)
-    return watcher.finish()

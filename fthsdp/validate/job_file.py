@@ -92,15 +92,6 @@ def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] =
     return _with_log(job, base) if job.failures.trace else job
 
 
-def parse_job(text: str) -> PlannedJob:
-    """Parse the text of a job file. Raises ConfigError.
-
-    The caller should put the file's name before the error's message. The message therefore begins with a text
-    such as ", line 3: " or ": ".
-    """
-    return _converted(*_typed(text), {})
-
-
 def _typed(text: str) -> tuple[dict[str, Any], Lines]:
     """Parse a job file. Return its values, under full key names and in their units, and each key's line."""
     values, lines = parsed(text)

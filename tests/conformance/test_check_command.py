@@ -14,12 +14,13 @@ import pytest
 from click.testing import CliRunner
 
 from conformance.checker.overlap import KEPT, Overlap
-from conformance.checker.reader import LogReader, write
+from conformance.checker.reader import LogReader
 from conformance.journals.gaps import find_gaps
 from conformance.journals.merge import Logs, merge
 from conformance.journals.run_log import read_logs
 from conformance.journals.scratch import Scratch
 from fthsdp.cli import main
+from tests.event_logs import write
 
 SCRIPT = """
 import os, threading, torch

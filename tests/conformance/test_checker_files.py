@@ -7,11 +7,11 @@ import zlib
 import msgspec
 import pytest
 
-from conformance.checker import BadEntry, CorruptLog, LogReader, check, check_file, narrate
+from conformance.checker import BadEntry, CorruptLog, LogReader, check, narrate
 from conformance.checker.entries import ARITY, TYPES
 from conformance.checker.fingerprint import after, all_gradients, gradients, initial, mix
 from conformance.checker.fingerprint import pack as pack_numbers
-from conformance.checker.reader import pack, write
+from tests.event_logs import check_file, pack, write
 
 from .log_builder import G, M, good_log
 from .log_builder import mix as other_mix

@@ -10,10 +10,11 @@ import pytest
 from conformance.checker import check
 from conformance.checker.fed import RankSamples, mismatch
 from conformance.checker.guarantees import Evidence, guarantees
-from conformance.checker.reader import LogReader, write
+from conformance.checker.reader import LogReader
 from conformance.journals import heads
 from conformance.journals.verdict import judge
 from ftruntime.protocol.store import Cas
+from tests.event_logs import write
 
 from .log_builder import good_log
 from .test_checker_time import _slow_return

@@ -10,7 +10,7 @@ import msgspec
 
 from conformance.checker import check
 from conformance.checker.reader import LogReader
-from conformance.journals.run_log import meta_of, state_of
+from conformance.journals.run_log import _Lives, meta_of
 from ftruntime.driver import Settings
 from ftruntime.driver.journal import Journal
 from ftruntime.protocol import store as s
@@ -231,3 +231,11 @@ class Cluster:
             "",
             self.launcher.state(replica).value == "running",
         ]
+
+
+def state_of(entries: list, replica: int, life: int) -> tuple[int, str]:
+    """Return the last (step, lineage) that rank 0 of this life held."""
+    lives = _Lives()
+    for entry in entries:
+        lives.add(entry)
+    return lives.held.get((replica, life), (0, ""))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from conformance.journals.heads import from_changes, heads
+from conformance.journals.heads import _latest, _replayed, _watched
+from conformance.journals.scratch import Scratch
 from ftruntime.stores import Where
 from tests.stores.etcd import Etcd
 from tests.stores.served import TOKEN, start_store
@@ -36,7 +37,7 @@ class EmbeddedHost:
 
     def heads(self):
         """What the log says of the head, from the store's own write-ahead log."""
-        return heads(self._folder)
+        return list(_latest(_replayed(self._folder), Scratch()))
 
 
 class EtcdHost:
@@ -57,4 +58,4 @@ class EtcdHost:
             self._server.close()
 
     def heads(self):
-        return from_changes(self._past)
+        return list(_latest(_watched(self._past), Scratch()))

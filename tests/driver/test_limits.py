@@ -15,7 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from conformance.checker.reader import LogReader
-from conformance.journals.run_log import whole_log
 from ftruntime.driver import AGAIN, FOR_GOOD, Driver, Settings, journal, watchdog
 from ftruntime.driver.handlers import wait_reports as waits
 from ftruntime.launch import preflight
@@ -27,6 +26,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import Where, where
 from ftruntime.stores.query import Connect, look
 from ftruntime.wire import Loop
+from tests.event_logs import whole_log
 from tests.stores.served import ROOT, TOKEN, start_store
 from tests.wire.pair import turn_until
 

@@ -11,14 +11,15 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from conformance.checker.reader import LogReader, write
+from conformance.checker.reader import LogReader
 from conformance.journals.merge import merge
-from conformance.journals.run_log import entries_of
+from conformance.journals.run_log import read_logs
 from faultinject.vocabulary import Crash
 from fthsdp.cli import main
 from ftruntime.driver.journal import Journal
 from ftruntime.log.clock_names import UNKNOWN, clock_name, recorded_clocks
 from ftruntime.protocol.errors import ConfigError
+from tests.event_logs import write
 
 from .skewed import SITES, judged, skewed, split, violated
 from .whole_job import run
@@ -198,9 +199,9 @@ def test_journals_of_the_first_release_may_come_from_several_machines(tmp_path):
     with tarfile.open(Path(__file__).parents[1] / "released/stored.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
     folder = tmp_path / "job"
-    count = len(entries_of(folder))
+    count = len(list(merge(read_logs(folder)).entries))
     for number, path in enumerate(sorted(folder.glob("journals/?-*.log"))):
         write(path, [[kind, time + (-9) ** number, *fields] for kind, time, *fields in LogReader(path)])
     verdict = json.loads(CliRunner().invoke(main, ["check", "--json", str(folder)]).stdout)
     assert verdict["ok"] and verdict["caveats"][0].startswith("several clocks")
-    assert len(entries_of(folder)) == count
+    assert len(list(merge(read_logs(folder)).entries)) == count

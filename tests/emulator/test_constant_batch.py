@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from conformance.checker import check
-from emulator.results.lost_time import attribute
 from faultinject.fuzz.case import draw_case
 from faultinject.vocabulary import Crash
 from fthsdp.selftest.fuzz.run import judge
+from tests.event_logs import attribute
 from tests.tools.explore import Bounds, explore
 
 from .whole_job import run

@@ -13,11 +13,11 @@ from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
 
 from conformance.checker import check
-from emulator.results.lost_time import attribute
 from faultinject import KINDS, JobShape
 from faultinject.strategies import schedules
 from faultinject.vocabulary import Crash, Phase
 from fthsdp.cli import main
+from tests.event_logs import attribute
 
 from .whole_job import Ran, run
 

@@ -10,10 +10,10 @@ import pytest
 from conformance.checker import check
 from emulator.config.settings import RunSettings
 from emulator.job.gpu_pool import WHOLE, GpuPool, break_even_gain
-from emulator.results.lost_time import attribute
 from faultinject import Schedule
 from faultinject.vocabulary import Crash, GpuBroken, GpuRepaired
 from ftruntime.protocol.errors import ConfigError
+from tests.event_logs import attribute
 
 from .test_folding import both
 from .whole_job import run, settings_of

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from emulator.results.lost_time import attribute
 from ftruntime.observe.stalls import PHASES
 from tests.conformance.log_builder import good_log
+from tests.event_logs import attribute
 
 A, B, C = (0, 1), (1, 1), (2, 1)
 

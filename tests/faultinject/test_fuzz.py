@@ -8,7 +8,6 @@ import pytest
 from faultinject import KINDS, JobShape, Phase, check, kind_of
 from faultinject.fuzz import Case, draw_case, is_promised, shrink
 from faultinject.fuzz.draw import JUST_THEN
-from faultinject.fuzz.settings import NOT_DRAWN
 from faultinject.points import POINTS
 from faultinject.vocabulary import (
     CorruptGradient,
@@ -30,6 +29,17 @@ from fthsdp.selftest.fuzz.run import settings_of
 
 MANY = 500
 THREE = JobShape(replicas=3, ranks_per_replica=2, min_replicas=2)
+
+# Settings that cases cannot have, each with the reason.
+NOT_DRAWN = {
+    "catch_up.held_bytes": "its valid values depend on the drawn buckets",
+    "origin.skips": "only an operator's order makes them",
+    "revision": "it has no effect",
+    "checksum_every": "it has no effect",
+    "ftar.wire_dtype": "emulated gradients are not rounded",
+    "save_minutes": "a Trainer acts on it, with the request of an operator, and the protocol never reads it",
+    "replaces": "it names the stopped job that a second submission takes over, and a case is one submission",
+}
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module", params=["80", "90", "100"])
 def built(request):
-    words = [sys.executable, "-m", "ftruntime.ftar.build", "--arch", request.param, "--json"]
+    words = [sys.executable, "-m", "tests.tools.kernel_build", "--arch", request.param, "--json"]
     environment = {name: value for name, value in os.environ.items() if name != "TRITON_INTERPRET"}
     ended = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=300)
     assert ended.returncode == 0, ended.stderr
@@ -44,6 +44,6 @@ def test_data_moves_in_vectors_of_16_bytes(built):
 
 
 def test_interpreted_kernels_are_not_compiled():
-    words = [sys.executable, "-m", "ftruntime.ftar.build"]
+    words = [sys.executable, "-m", "tests.tools.kernel_build"]
     ended = subprocess.run(words, env=os.environ | {"TRITON_INTERPRET": "1"}, capture_output=True, text=True)
     assert ended.returncode != 0 and "unset it" in ended.stderr and "Traceback" not in ended.stderr

@@ -15,7 +15,6 @@ from pathlib import Path
 import pytest
 
 from conformance.checker import check
-from conformance.journals.run_log import whole_log
 from emulator.config.settings import RunSettings
 from emulator.gpu.models import CONTEXT_BYTES, GIB, format_bytes
 from emulator.rehearsal.planning import read_planning
@@ -25,6 +24,7 @@ from faultinject import load
 from fthsdp.cli import main
 from fthsdp.validate.job_file import read_job
 from fthsdp.validate.sizes import sizes
+from tests.event_logs import whole_log
 
 from .cases import run_cases
 from .users_files import written

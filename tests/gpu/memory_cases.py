@@ -13,7 +13,6 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from emulator.gpu import install
 from emulator.rehearsal.mock_ftar import MockPlatform
 from fthsdp import Trainer, replica_mesh
-from fthsdp.validate.job_file import parse_job
 from fthsdp.validate.sizes import gpu_bytes, sizes
 from ftruntime.driver.handlers import rounds
 from ftruntime.ftar import backends
@@ -21,6 +20,7 @@ from ftruntime.rank_memory import slot_bytes
 from ftruntime.train.loop._overlap import Overlap
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.state.optimizers import Optimizers
+from tests.forecast_inputs import parse_job
 
 from .cases import run_cases, sum_as_several_replicas_do
 

@@ -10,7 +10,7 @@ from emulator.emulation import STORAGE_S, Emulation
 from faultinject import Schedule
 from faultinject.vocabulary import Crash, Hang, Pause
 from fthsdp.validate.emulated import as_emulated, settings_of
-from fthsdp.validate.job_file import parse_job
+from tests.forecast_inputs import parse_job
 
 from .jobs import check, fault, job, times_of
 

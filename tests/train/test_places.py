@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from conformance.journals.run_log import whole_log
+from tests.event_logs import whole_log
 
 SCRIPT = """
 import os

@@ -6,8 +6,8 @@ import psutil
 import pytest
 
 from conformance.checker import check
-from conformance.journals.run_log import whole_log
 from ftruntime.checkpoints import manifest, newest
+from tests.event_logs import whole_log
 from tests.processes import Processes
 
 from .running import ROOT, SMALL, end_equal, held

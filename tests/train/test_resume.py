@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from conformance.checker import check
-from conformance.journals.run_log import whole_log
+from tests.event_logs import whole_log
 
 from .running import ROOT
 

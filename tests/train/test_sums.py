@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from conformance.checker import check
-from conformance.journals.run_log import whole_log
+from tests.event_logs import whole_log
 from tests.processes import Processes
 
 from .running import ROOT, SMALL, end_equal, held

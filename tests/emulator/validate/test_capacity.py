@@ -22,7 +22,7 @@ from fthsdp.validate.capacity import (
     timeouts,
 )
 from fthsdp.validate.job import changed
-from fthsdp.validate.job_file import parse_job, read_job
+from fthsdp.validate.job_file import read_job
 from fthsdp.validate.plan import Requests, storage_requests
 from fthsdp.validate.sizes import (
     crossings,
@@ -34,6 +34,7 @@ from fthsdp.validate.sizes import (
     write_gbytes,
 )
 from ftruntime.protocol.config import Ftar
+from tests.forecast_inputs import parse_job
 
 JOBS = Path(__file__).parents[3] / "examples/jobs"
 LLAMA = read_job(JOBS / "llama-405b-16k.yaml")

@@ -20,8 +20,7 @@ from fthsdp.validate.emulated import (
     shape_of,
     silent_host_seconds,
 )
-from fthsdp.validate.history import watch
-from fthsdp.validate.job_file import parse_job
+from tests.forecast_inputs import parse_job, watch
 
 JOB = parse_job("""
 cluster: {gpus: 96}

@@ -18,11 +18,12 @@ from fthsdp.validate.answer import refused
 from fthsdp.validate.capacity import capacity
 from fthsdp.validate.first_screen import decision
 from fthsdp.validate.job import GIB, Data, Evaluation
-from fthsdp.validate.job_file import parse_job, read_job
+from fthsdp.validate.job_file import read_job
 from fthsdp.validate.real_run import MeasuredRun, measure_log
 from fthsdp.validate.sizes import checkpoint_bytes, gpu_bytes, sizes
 from ftruntime.protocol.config import Ftar, JobConfig, Timeouts
 from ftruntime.protocol.errors import ConfigError
+from tests.forecast_inputs import parse_job
 
 STEP = "model.step=12s"
 PLANNING = Planning(

@@ -6,7 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from fthsdp.validate.history import CATCHING_UP, DOWN, TRAINING, Span, Stall, Strike, watch
+from fthsdp.validate.history import CATCHING_UP, DOWN, TRAINING, Span, Stall, Strike
+from tests.forecast_inputs import watch
 
 
 def _head(t, round, contributors, step=None):

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
-from fthsdp.validate.job_file import parse_job, read_job
+from fthsdp.validate.job_file import read_job
 from ftruntime.protocol.errors import ConfigError
+from tests.forecast_inputs import parse_job
 
 JOBS = sorted((Path(__file__).parents[3] / "examples/jobs").glob("*.yaml"))
 DOCS = Path(__file__).parents[3] / "docs"

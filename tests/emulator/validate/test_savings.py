@@ -14,7 +14,7 @@ from emulator.emulation import Emulation
 from faultinject import Schedule
 from faultinject.vocabulary import Crash, Hang
 from fthsdp.selftest.fuzz.run import Names
-from fthsdp.validate.history import watch
+from tests.forecast_inputs import watch
 
 STEP_S, AT = 20.0, 112.0  # the failure: in the middle of a step
 

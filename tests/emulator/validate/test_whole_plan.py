@@ -25,7 +25,7 @@ from fthsdp.validate.compare import OURS, SYNCHRONOUS, System, with_commit
 from fthsdp.validate.emulated import faults_of, mtbf_seconds
 from fthsdp.validate.first_screen import decision, headline
 from fthsdp.validate.job import changed
-from fthsdp.validate.job_file import parse_job, read_job
+from fthsdp.validate.job_file import read_job
 from fthsdp.validate.lanes import Lanes
 from fthsdp.validate.plan import _bill
 from fthsdp.validate.record import reading
@@ -37,6 +37,7 @@ from fthsdp.validate.survey import survey
 from fthsdp.validate.terminal import basis, questions
 from fthsdp.validate.validate import tasks_of
 from ftruntime.protocol.errors import ConfigError
+from tests.forecast_inputs import parse_job
 
 from .made_up import GOOD, PAPER, run
 

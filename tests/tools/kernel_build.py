@@ -1,8 +1,8 @@
 """Compiles FTAR's kernels for a GPU architecture, and prints their use of registers and memory. It needs no
 GPU.
 
-    python -m ftruntime.ftar.build                    # for sm_90
-    python -m ftruntime.ftar.build --arch 100 --json
+    python -m tests.tools.kernel_build                    # for sm_90
+    python -m tests.tools.kernel_build --arch 100 --json
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ import triton
 from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 
-from .device import kernels
-from .device.engine import DTYPES, TILE_BYTES, kernel_constants
-from .device.flags import BLOCKS
+from ftruntime.ftar.device import kernels
+from ftruntime.ftar.device.engine import DTYPES, TILE_BYTES, kernel_constants
+from ftruntime.ftar.device.flags import BLOCKS
 
 WARPS: Final = 16  # 512 threads, as the paper's kernel has
 POINTER: Final = {"float32": "*fp32", "bfloat16": "*bf16", "float16": "*fp16"}
@@ -81,7 +81,7 @@ def resources(cubin: bytes) -> tuple[int, int]:
 def main(words: list[str] | None = None) -> None:
     """Compile all variants and print a table or JSON. Exits with status 1 if TRITON_INTERPRET is set."""
     parser = argparse.ArgumentParser(
-        prog="python -m ftruntime.ftar.build",
+        prog="python -m tests.tools.kernel_build",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -89,7 +89,7 @@ def main(words: list[str] | None = None) -> None:
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args(words)
     if kernels.INTERPRETED:
-        sys.exit("ftruntime.ftar.build: TRITON_INTERPRET is set; unset it to compile")
+        sys.exit("tests.tools.kernel_build: TRITON_INTERPRET is set; unset it to compile")
     rows = [build(dtype, options.arch)._asdict() for dtype in VARIANTS]
     if options.json:
         print(json.dumps(rows))

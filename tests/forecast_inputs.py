@@ -1,0 +1,28 @@
+"""Gives the forecast's parts a text or a whole log, where the product has a file or a running emulation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from conformance.checker import Entry
+from emulator.results.lost_time import Stalls
+from fthsdp.validate.history import History, Watcher
+from fthsdp.validate.job import PlannedJob
+from fthsdp.validate.job_file import _converted, _typed
+
+
+def parse_job(text: str) -> PlannedJob:
+    """Parse the text of a job file. Raises ConfigError.
+
+    The caller should put the file's name before the error's message. The message therefore begins with a text
+    such as ", line 3: " or ": ".
+    """
+    return _converted(*_typed(text), {})
+
+
+def watch(entries: Iterable[Entry], steps: int | None = None) -> tuple[History, Stalls]:
+    """Return a run's timeline and its lost time, from its event log. ``steps`` is the run's target length."""
+    watcher = Watcher(steps)
+    for entry in entries:
+        watcher.observe(entry)
+    return watcher.finish()
