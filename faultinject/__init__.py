@@ -4,31 +4,25 @@
 """
 
 from .agenda import Agenda
-from .budget import fits_budget
-from .causes import CAUSES, Cause, causes_seen
+from .causes import causes_seen
 from .errors import ScheduleError
 from .model import Patterns, default_mtbf, draw, interruptions
-from .points import POINTS, Point
-from .restart import RestartTime, draw_restart
+from .points import POINTS
+from .restart import draw_restart
 from .schedule import Schedule, check, dump, dumps, load, loads
-from .shape import JobShape, Rank
+from .shape import JobShape
 from .targets import ranks_of
 from .vocabulary import KINDS, AnyFault, Fault, Phase, kind_of
 
 __all__ = [
-    "CAUSES",
     "KINDS",
     "POINTS",
     "Agenda",
     "AnyFault",
-    "Cause",
     "Fault",
     "JobShape",
     "Patterns",
     "Phase",
-    "Point",
-    "Rank",
-    "RestartTime",
     "Schedule",
     "ScheduleError",
     "causes_seen",
@@ -38,7 +32,6 @@ __all__ = [
     "draw_restart",
     "dump",
     "dumps",
-    "fits_budget",
     "interruptions",
     "kind_of",
     "load",

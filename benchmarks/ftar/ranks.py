@@ -48,7 +48,7 @@ def heard(pipe: Connection, bound_s: float = BOUND_S) -> Any:
 
 def engine_on(device: str, slots: int, chunk: int, dtype: str, blocks: int = 2, **options: Any) -> Any:
     """Make an engine on a GPU, or on a CPU thread that stands in for one."""
-    from ftruntime.ftar import Engine
+    from ftruntime.ftar.device.engine import Engine
     from ftruntime.ftar.device.processor import CpuStream
     from ftruntime.ftar.device.stream import CudaStream
 
@@ -58,7 +58,8 @@ def engine_on(device: str, slots: int, chunk: int, dtype: str, blocks: int = 2, 
 
 def on_nixl(engine: Any, me: Any, native: bool = True, **options: Any) -> Any:
     """The communicator of member ``me``, with the native polling loop or the Python one."""
-    from ftruntime.ftar import Communicator, NativeLoop
+    from ftruntime.ftar.communicator import Communicator
+    from ftruntime.ftar.native.loop import NativeLoop
     from ftruntime.ftar.transport.nixl_wire import NixlWire
 
     loop = NativeLoop.on_nixl(me, engine.device) if native else None

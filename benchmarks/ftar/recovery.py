@@ -44,7 +44,7 @@ PHASES = ("between rounds", "joining", "first chunk", "half way", "last chunk", 
 def communicator(me: MemberId, options: dict[str, Any]) -> Any:
     import torch
 
-    from ftruntime.ftar import Patience
+    from ftruntime.ftar.exchange import Patience
 
     torch.set_num_threads(1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for who ends this process
@@ -144,7 +144,7 @@ def arm(ftar: Any, phase: str, chunks: int, strike: Callable[[], None]) -> None:
 
 def survivor(pipe: Connection, me: MemberId, gave_up: Any, options: dict[str, Any]) -> None:
     """Sums round after round with each victim until one fails, and then once more without it."""
-    from ftruntime.ftar import Failure
+    from ftruntime.seams import Failure
 
     ftar = communicator(me, options)
     sums, abort, noticed = Sums(ftar, options), ftar.engine.abort, [0.0]

@@ -24,10 +24,12 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from emulator import Emulation, EventLog, RunSettings
+from emulator.config.settings import RunSettings
+from emulator.emulation import Emulation
 from emulator.workers.crew import crew
 from emulator.workers.windows import Windows
 from faultinject import Schedule, loads
+from ftruntime.log.eventlog import EventLog
 
 CRASH = '{"schema": 1, "faults": [{"kind": "crash", "rank": [3, 17], "step": 2, "phase": "ftar"}]}'
 ON_GPUS: dict[str, Any] = {"catch_up": "zeros", "overrides": {"served_rounds": 1, "ftar": {"sums": "ftar"}}}

@@ -4,7 +4,6 @@ Nothing here runs a case; ``fthsdp.selftest.fuzz`` does.
 """
 
 from .case import Case, draw_case
-from .promised import is_promised
 from .shrink import shrink
 
-__all__ = ["Case", "draw_case", "is_promised", "shrink"]
+__all__ = ["Case", "draw_case", "shrink"]

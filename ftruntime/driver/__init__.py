@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from .job import Settings
-from .process import AGAIN, FOR_GOOD, OWN_FAULT, Driver
-from .worker import Stopped, Trainee, Work, Worker
+from .process import Driver
+from .worker import Work
 
-__all__ = ["AGAIN", "FOR_GOOD", "OWN_FAULT", "Driver", "Settings", "Stopped", "Trainee", "Work", "Worker"]
+__all__ = ["Driver", "Settings", "Work"]

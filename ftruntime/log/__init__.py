@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from .eventlog import Entry, EventLog, LogError, combine
 from .headlog import HeadLog
 
-__all__ = ["Entry", "EventLog", "HeadLog", "LogError", "combine"]
+__all__ = ["HeadLog"]

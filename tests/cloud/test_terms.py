@@ -22,7 +22,8 @@ from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.resume.first_checkpoint import first_checkpoint
-from ftruntime.stores import EmbeddedStore, StoreCallbacks, connect, where
+from ftruntime.stores import StoreCallbacks, connect, where
+from ftruntime.stores.embedded import EmbeddedStore
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
 from tests.driver.launchers import view_of
 from tests.stores.served import TOKEN

@@ -12,7 +12,8 @@ from msgspec.msgpack import encode
 from conformance.stores import ConsensusStoreConformance, Served
 from examples.backends.acme.store import SqliteBackend
 from ftruntime.protocol import store as s
-from ftruntime.stores import CurrentState, EmbeddedClient, StoreUnavailable, ThreadedClient
+from ftruntime.stores import CurrentState, StoreUnavailable, ThreadedClient
+from ftruntime.stores.client import EmbeddedClient
 from ftruntime.wire import PeerIdentity
 from tests.stores.served import TOKEN, Embedded
 

@@ -23,7 +23,8 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from ftruntime.data import sample_ids
-from ftruntime.driver import Driver, Settings, Stopped
+from ftruntime.driver import Driver, Settings
+from ftruntime.driver.worker import Stopped
 from ftruntime.memory import Bytes
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.events import UpdateKnown

@@ -15,13 +15,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from conformance.checker.reader import LogReader
-from ftruntime.driver import AGAIN, FOR_GOOD, Driver, Settings, journal, watchdog
+from ftruntime.driver import Driver, Settings, journal, watchdog
 from ftruntime.driver.handlers import wait_reports as waits
+from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.launch import preflight
 from ftruntime.launch.ranks.error_output import ErrorOutput
 from ftruntime.limits import LIVES_KEPT
-from ftruntime.observe import Observe, ObservedEvent
+from ftruntime.observe import Observe
 from ftruntime.observe.log import Log
+from ftruntime.observe.observed_event import ObservedEvent
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import Where, where
 from ftruntime.stores.query import Connect, look

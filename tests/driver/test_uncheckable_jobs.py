@@ -25,7 +25,8 @@ from ftruntime.observe._uncheckable import INCOMPLETE, Loss, copy_loss, loss_in
 from ftruntime.protocol import effects
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import MemberId
-from ftruntime.stores import DurableRegister, RankEndpoint, Where, durable, where
+from ftruntime.stores import RankEndpoint, Where, durable, where
+from ftruntime.stores.durable import DurableRegister
 from ftruntime.stores.query import Connect
 from ftruntime.wire import Endpoint
 from tests.processes import Processes

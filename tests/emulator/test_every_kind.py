@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 from faultinject import KINDS, JobShape
-from faultinject.fuzz import is_promised
 from faultinject.fuzz.draw import DRAW, fault_of_kind
+from faultinject.fuzz.promised import is_promised
 from faultinject.vocabulary import Crash
 
 from .test_folding import both

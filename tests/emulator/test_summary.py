@@ -14,7 +14,7 @@ from conformance.checker.tables import verdict
 from emulator.config.settings_file import make_settings
 from emulator.results.lost_time import Stalls
 from emulator.results.summary import Measured, clock, peak_rss, show, summary
-from faultinject import CAUSES
+from faultinject.causes import CAUSES
 from faultinject.vocabulary import Crash, Hang, Slow
 
 KEYS = {

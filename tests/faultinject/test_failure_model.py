@@ -14,7 +14,6 @@ from statistics import mean, pstdev
 import pytest
 
 from faultinject import (
-    CAUSES,
     JobShape,
     Patterns,
     ScheduleError,
@@ -27,7 +26,7 @@ from faultinject import (
     loads,
     ranks_of,
 )
-from faultinject.causes import strike
+from faultinject.causes import CAUSES, strike
 from faultinject.components import COMPONENTS
 from faultinject.restart import communicator_init_seconds
 from faultinject.shape import host_of

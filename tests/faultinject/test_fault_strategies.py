@@ -7,8 +7,8 @@ import pytest
 from hypothesis import HealthCheck, Phase, find, given, settings
 from hypothesis import strategies as st
 
-from faultinject import KINDS, JobShape, ScheduleError, check, dumps, fits_budget, kind_of, loads
-from faultinject.budget import RECOVERY_SECONDS
+from faultinject import KINDS, JobShape, ScheduleError, check, dumps, kind_of, loads
+from faultinject.budget import RECOVERY_SECONDS, fits_budget
 from faultinject.strategies import faults, schedules
 from faultinject.vocabulary import (
     CorruptGradient,

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from faultinject import KINDS, JobShape, Phase, check, kind_of
-from faultinject.fuzz import Case, draw_case, is_promised, shrink
+from faultinject.fuzz import Case, draw_case, shrink
 from faultinject.fuzz.draw import JUST_THEN
+from faultinject.fuzz.promised import is_promised
 from faultinject.points import POINTS
 from faultinject.vocabulary import (
     CorruptGradient,

@@ -9,8 +9,11 @@ import numpy as np
 import torch
 
 from ftruntime.driver.ring_bytes import ITEM, adder
-from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
+from ftruntime.ftar.communicator import Communicator
+from ftruntime.ftar.device.engine import Engine
 from ftruntime.ftar.device.stream import InterpreterStream
+from ftruntime.ftar.exchange import Patience
+from ftruntime.ftar.native.loop import NativeLoop
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Failure, Summing

@@ -25,8 +25,11 @@ from emulator.gpu.streams import Streams
 from emulator.rehearsal.mock_ftar import MockPlatform, MockStream
 from fthsdp import Trainer, replica_mesh
 from ftruntime.driver.device.gradient_blocks import weighted
-from ftruntime.ftar import Communicator, Engine, NativeLoop, backends
+from ftruntime.ftar import backends
+from ftruntime.ftar.communicator import Communicator
 from ftruntime.ftar.device import kernel_launcher as launcher
+from ftruntime.ftar.device.engine import Engine
+from ftruntime.ftar.native.loop import NativeLoop
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId

@@ -11,11 +11,13 @@ os.environ["TRITON_INTERPRET"] = "1"
 import numpy as np
 import torch
 
-from ftruntime.ftar import Communicator, Engine, Failure, Patience
+from ftruntime.ftar.communicator import Communicator
+from ftruntime.ftar.device.engine import Engine
 from ftruntime.ftar.device.stream import InterpreterStream
+from ftruntime.ftar.exchange import Patience
 from ftruntime.ftar.library.collective import Collective, Gloo
 from ftruntime.protocol.ids import MemberId
-from ftruntime.seams import Summing
+from ftruntime.seams import Failure, Summing
 
 from .members import gradients, reference, zeros
 

@@ -11,11 +11,10 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from ftruntime.ftar import Failure
 from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.device.stream import InterpreterStream
 from ftruntime.ftar.waiting import DOZE_S
-from ftruntime.seams import Summing
+from ftruntime.seams import Failure, Summing
 
 from .members import BOUND_S, Members, zeros
 

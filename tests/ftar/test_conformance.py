@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 
 from conformance.allreduce import AllReduceConformance
-from ftruntime.ftar import Communicator, Engine, NativeLoop, Patience
+from ftruntime.ftar.communicator import Communicator
+from ftruntime.ftar.device.engine import Engine
 from ftruntime.ftar.device.kernels import INTERPRETED
 from ftruntime.ftar.device.processor import CpuStream
+from ftruntime.ftar.exchange import Patience
+from ftruntime.ftar.native.loop import NativeLoop
 from tests.ftar.memory_wire import MemoryWire, Net
 
 EVERYTHING = frozenset({"bfloat16", "float16", "names"})

@@ -10,11 +10,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ftruntime.ftar import Engine, Patience
 from ftruntime.ftar.device import cuda_driver
+from ftruntime.ftar.device.engine import Engine
 from ftruntime.ftar.device.flags import ABSENT
 from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.device.stream import InterpreterStream, thread_setup
+from ftruntime.ftar.exchange import Patience
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.geometry import geometry
 

@@ -12,9 +12,9 @@ import msgspec
 import psutil
 import pytest
 
-from ftruntime.ftar import Failure, Patience
 from ftruntime.ftar import communicator as communicators
 from ftruntime.ftar.device.processor import CpuStream
+from ftruntime.ftar.exchange import Patience
 from ftruntime.ftar.grants import CUT_DRAIN_S, DRAIN_S, Writer
 from ftruntime.ftar.transport.member_cards import Process
 from ftruntime.ftar.transport.wire import Done, Failed, Gone, Heard, Quiet, WireError
@@ -22,6 +22,7 @@ from ftruntime.ftar.transport.wire_errors import CLASSES, error_class
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Chunk, Join
+from ftruntime.seams import Failure
 
 from .members import Members, wait_until
 

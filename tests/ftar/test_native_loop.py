@@ -13,18 +13,20 @@ import numpy as np
 import pytest
 import torch
 
-from ftruntime.ftar import Failure, NativeLoop, Patience, backends
+from ftruntime.ftar import backends
 from ftruntime.ftar.device.flags import FIELDS
 from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.device.sum_buffers import MAX_BUFFERS, SumBuffers
+from ftruntime.ftar.exchange import Patience
 from ftruntime.ftar.grants import CUT_DRAIN_S
 from ftruntime.ftar.native import loop as native_loop
+from ftruntime.ftar.native.loop import NativeLoop
 from ftruntime.ftar.native_exchange import NativeExchange
 from ftruntime.native import BuildError
 from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError, ErrorClass
 from ftruntime.protocol.ids import MemberId
-from ftruntime.seams import Summing
+from ftruntime.seams import Failure, Summing
 
 from .members import UNLIMITED, Members, wait_until
 

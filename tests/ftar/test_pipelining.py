@@ -7,8 +7,11 @@ from hypothesis import strategies as st
 from benchmarks.ftar.modelled_ring import JOBS, Hardware, round_seconds, share_of_line_rate
 from conformance.allreduce import Ring
 from emulator.timing.ring import bucket_seconds
-from ftruntime.ftar import Communicator, Engine, NativeLoop, communicator
+from ftruntime.ftar import communicator
+from ftruntime.ftar.communicator import Communicator
+from ftruntime.ftar.device.engine import Engine
 from ftruntime.ftar.device.processor import CpuStream
+from ftruntime.ftar.native.loop import NativeLoop
 from ftruntime.protocol.config import Ftar
 from ftruntime.protocol.geometry import Geometry
 

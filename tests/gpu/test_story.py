@@ -26,7 +26,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Commit
 from ftruntime.protocol.ids import MemberId
-from ftruntime.stores import DurableRegister
+from ftruntime.stores.durable import DurableRegister
 from tests.protocol.test_steering import training
 
 CRASH = v.Crash(rank=(1, 0), step=1, point="compute.bucket")

@@ -17,7 +17,8 @@ from ftruntime.observe.serve import LivePage
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Commit
 from ftruntime.protocol.ids import MemberId
-from ftruntime.stores import DurableRegister, durable
+from ftruntime.stores import durable
+from ftruntime.stores.durable import DurableRegister
 from tests.protocol.test_steering import training
 
 

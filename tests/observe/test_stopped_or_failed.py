@@ -22,8 +22,8 @@ from ftruntime.launch.run_status import RunStatus
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.record import Stance, gone
-from ftruntime.stores import DurableRegister
 from ftruntime.stores.at_rest import write_pulse
+from ftruntime.stores.durable import DurableRegister
 from tests.forked_jobs import Forked
 from tests.protocol.test_steering import training
 

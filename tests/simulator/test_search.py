@@ -7,12 +7,12 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
-from conformance.simulator import SimulatorConformance
 from conformance.simulator.client import Simulator
 from conformance.simulator.costs import restart_s
 from conformance.simulator.draw import kinds_for, numbered
 from conformance.simulator.history import Finding, Habit, Outcome, dumps
 from conformance.simulator.reduce import reduced
+from conformance.simulator.suite import SimulatorConformance
 from conformance.simulator.validation import loads
 from faultinject import kind_of
 

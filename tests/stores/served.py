@@ -9,7 +9,7 @@ from multiprocessing.connection import wait
 from pathlib import Path
 
 from conformance.stores import Served
-from ftruntime.stores import EmbeddedClient
+from ftruntime.stores.client import EmbeddedClient
 from ftruntime.wire import Endpoint, PeerIdentity
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -15,9 +15,11 @@ from conformance.stores.values import TTL, cas, heads, record
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
-from ftruntime.stores import DamagedLog, DurableRegister, RankEndpoint, WriteAheadLog, claim, history_of
+from ftruntime.stores import DamagedLog, RankEndpoint, claim, history_of
 from ftruntime.stores import durable as durable_file
+from ftruntime.stores.durable import DurableRegister
 from ftruntime.stores.serve import main
+from ftruntime.stores.wal import WriteAheadLog
 from ftruntime.wire import Endpoint
 
 from .disk import fill, small_disk

@@ -7,7 +7,8 @@ import socket
 import pytest
 
 from ftruntime.protocol import store as s
-from ftruntime.stores import EmbeddedClient, StoreCallbacks, client
+from ftruntime.stores import StoreCallbacks, client
+from ftruntime.stores.client import EmbeddedClient
 from ftruntime.wire import Loop, PeerIdentity
 from tests.driver.namespace import STORE, address, namespace
 from tests.wire.pair import Pair, turn_until

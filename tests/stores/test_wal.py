@@ -12,8 +12,9 @@ import pytest
 from conformance.stores.values import cas, heads
 from ftruntime.protocol.head import successor
 from ftruntime.protocol.store import Cas
-from ftruntime.stores import DamagedLog, DurableRegister, WriteAheadLog, wal
-from ftruntime.stores.durable import register_in
+from ftruntime.stores import DamagedLog, wal
+from ftruntime.stores.durable import DurableRegister, register_in
+from ftruntime.stores.wal import WriteAheadLog
 
 PAGE = 4096
 LARGE = random.Random(1).randbytes(5 * PAGE)

@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 
 from ftruntime.protocol import messages as m
-from ftruntime.wire import Frame, FrameError
+from ftruntime.wire import Frame
 from ftruntime.wire.connection import SOCKET_BUFFER, Connection, allowed, tune
+from ftruntime.wire.frames import FrameError
 
 from .pair import DECODE, Pair
 

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from benchmarks.pages import markdown, write_measured
 from ftruntime.protocol.head import successor
 from ftruntime.protocol.store import Cas
-from ftruntime.stores import DurableRegister
+from ftruntime.stores.durable import DurableRegister
 from tests.forked_commands import ForkedCommands
 from tests.processes import Processes
 

@@ -9,8 +9,8 @@ from typing import Any
 from emulator.config.settings import RunSettings
 from emulator.emulation import Emulation
 from emulator.engine.kernel import settled_heap
-from emulator.workers import split
 from emulator.workers.errors import WorkersError
+from emulator.workers.split import split
 from emulator.workers.windows import Windows
 from ftruntime.log.eventlog import EventLog, combine
 

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from emulator.cluster.network import ROUNDED, Network, NetworkConfig
 from emulator.config.settings import RunSettings
-from emulator.workers import split
 from emulator.workers.crew import crew
 from emulator.workers.errors import WorkersError
+from emulator.workers.split import split
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.tree import parent
 
