@@ -34,13 +34,12 @@ from .catalogue import (
 )
 from .earlier_notes import launch_fields
 from .job_note import JobNote, StoredJob
-from .jobs import job_note, job_notes, note_job, stored_jobs
+from .jobs import job_note, job_notes, next_note, note_job, propose_note, stored_jobs
 from .notes import read_note, write_note
 from .object_path import is_url, location
 from .rotation import NAME_OR_DRAFT, probe
 
 LAUNCH: Final = "launched.json"
-_FORMER_NOTE: Final = "former-note.json"  # the job's note from before this launch, if that has replaced it
 # Ranks get the job's name in this variable, so it tells jobs apart like those of the script.
 _NAME_VARIABLE: Final = "FTHSDP_JOB"
 READ_VARIABLE: Final = re.compile(rb"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)["']""")
@@ -108,18 +107,17 @@ def choose_checkpoints(folder: Path, given: str, command: Sequence[str] = (), jo
     """
     place = location(given).resolve() if given else checkpoints_of(folder)
     here = _with_name(launch_note(folder, place, command), job)
-    (folder / _FORMER_NOTE).unlink(missing_ok=True)
     if not given and not read_launch(folder).checkpoints:
         place.mkdir(parents=True, exist_ok=True)
-        _move_home(folder, place, here)
+        propose_note(place, job_id_of(folder), here)
         return place.absolute()
     _refuse_copy(folder, place)
     try:
         if given or is_url(place) or place.exists():  # a volume that is not mounted must not get a folder
             probe(place)
-            here = here.after(job_note(place, job_id_of(folder)) or here)
-            _move_home(folder, place, here)
-            note_job(place, job_id_of(folder), here)
+            if job_note(place, job_id_of(folder)) is None:
+                note_job(place, job_id_of(folder), here)
+            propose_note(place, job_id_of(folder), here)
     except OSError as error:
         raise ConfigError(f"--checkpoints {given or place} cannot be written: {error}") from None
     note_launch(folder, checkpoints=str(place), folder=here.folder)
@@ -175,43 +173,24 @@ def variable_digests(names: Iterable[str]) -> tuple[tuple[str, str], ...]:
     return tuple((name, checksum_of(os.fsencode(os.environ.get(name, "")))[-8:]) for name in lasting)
 
 
-def _remember_note(folder: Path, former: JobNote, here: JobNote) -> None:
-    """Prepare ``_restore_note``, before a launch in ``folder`` gives its job the note ``here``."""
-    if (former.command, former.variables) != (here.command, here.variables):
-        write_note(folder / _FORMER_NOTE, former)
-
-
-def _restore_note(folder: Path, place: Path) -> None:
-    """Give the job its former command back after a refused launch, or a new pod with that command would not
-    find the job. Raises OSError and ConfigError."""
-    if former := read_note(folder / _FORMER_NOTE, JobNote):
-        _move_home(folder, place, former)
-        (folder / _FORMER_NOTE).unlink()
-
-
-def _move_home(folder: Path, place: Path, here: JobNote) -> None:
-    """Note that the job in ``folder`` now runs ``here``, under all the ids that it has had."""
-    if (former := job_note(place, job_id_of(folder))) and former != here:
-        _remember_note(folder, former, here)
-        for other in [other for other, note in job_notes(place).items() if note == former]:
-            note_job(place, other, here)
-
-
 def launched_jobs(folder: Path, place: Path) -> tuple[JobNote, list[StoredJob]]:
     """Return the note of a launch in ``folder``, and all jobs. Raises OSError, BadCheckpoint, ConfigError."""
     notes = job_notes(place)
     job_id = read_launch(folder).job_id
-    here = notes.get(job_id) or launch_note(folder, place)
+    noted = notes.get(job_id)
     if not is_url(place) and _uses(place.parent, place):  # a job writes no note into its own folder
         notes[read_launch(place.parent).job_id] = launch_note(place.parent, place)
 
     def is_gone(note: JobNote) -> bool:
         with contextlib.suppress(PermissionError):  # another user's folder
-            return note.host == here.host and not _uses(Path(note.folder), place)
+            return note.host == socket.gethostname() and not _uses(Path(note.folder), place)
         return False
 
     jobs = stored_jobs(place, notes, initial=True, old_milestones=False)
     jobs = [job._replace(folder_is_gone=is_gone(job.note)) for job in jobs]
+    here = next_note(place, job_id) or noted or launch_note(folder, place)
+    if noted is not None and any(job.note == noted for job in jobs):  # its folder shows which job it is
+        here = msgspec.structs.replace(noted, place=here.place)
     if _NAME_VARIABLE in dict(here.variables):  # a note of release 0.6 has no name, and would match any
         jobs = [job._replace(note=_with_name(job.note, job.name)) for job in jobs]
     return here, jobs

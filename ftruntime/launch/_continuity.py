@@ -8,6 +8,7 @@ for long.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable
@@ -30,6 +31,8 @@ from ftruntime.checkpoints.runs import INITIAL, origin_of
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
+from ftruntime.resume.alive import Sign
+from ftruntime.resume.experiment import slurm_attempt
 
 from . import _history, _step_ledgers, lost_time
 from ._history import History, HistoryKeeper, Save, read_history
@@ -53,9 +56,10 @@ class Handover(msgspec.Struct, frozen=True):
 
 class Continuity:
     """Links the job in ``folder`` to its earlier launches, which have used ``place``. Make it once the first
-    checkpoint ``begin_with`` is chosen, and before the ``Launcher``, which reads the files that it writes."""
+    checkpoint ``begin_with`` is chosen, and before the ``Launcher``, which reads the files that it writes.
+    It shows later launches that this one lives, unless it ``has_term``, which those end (``_terms.py``)."""
 
-    def __init__(self, folder: Path, place: Path, begin_with: str) -> None:
+    def __init__(self, folder: Path, place: Path, begin_with: str, has_term: bool = False) -> None:
         launch = read_launch(folder)
         self._lives = folder / "lives"
         self._place = place
@@ -70,6 +74,10 @@ class Continuity:
         self._uploads = _Worker(f"the job's history cannot be copied to {place}")
         self._writes = _Worker(f"the samples of the job's steps cannot be noted in {self._lives}")
         self._deletions = _Worker("the checkpoints of earlier launches cannot be deleted")
+        self.sign = Sign(place, self._job_id, slurm_attempt())
+        with contextlib.suppress(OSError):  # the ranks report such a storage
+            if not has_term:
+                request(self.sign.hold)
         try:
             # Only now: a launcher that is replaced later must not take its successor for an earlier one.
             if self._outlives_folder:
@@ -166,6 +174,7 @@ class Continuity:
         deadline_s = time.monotonic() + JOIN_S
         for worker in (self._uploads, self._writes, self._deletions):
             worker.wait(max(0.0, deadline_s - time.monotonic()))
+        self.sign.close()
 
 
 class _Worker:

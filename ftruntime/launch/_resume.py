@@ -15,12 +15,13 @@ from typing import Final
 from ftruntime.observe import inform, say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import masked
-from ftruntime.resume.unchanged_script import enter_folder, note_finished, program_of
+from ftruntime.resume.unchanged_script import VERDICT, enter_folder, leave_folder, program_of
 from ftruntime.script_saves._names import PLACEHOLDERS, resume_arguments
 from ftruntime.script_saves._newest import Checkpoint, files_at_risk, loadable_files, newest_checkpoint
 from ftruntime.script_saves._recorder import note_resumed
 from ftruntime.script_saves._saves import read_saves
 
+from .ranks.local_ranks import JobSpec
 from .ranks.program import own_files
 from .rules.plain_script import PlainScript
 
@@ -46,8 +47,8 @@ def checked_words(text: str) -> list[str]:
 def begin_launch(
     text: str, command: Sequence[str], folder: Path, has_run: bool, is_default_folder: bool = False
 ) -> None:
-    """Note the experiment of the script's ``command`` beside the records. A launcher whose nodes run the
-    script has no command. Raises OSError, and ConfigError if the script would begin anew although the
+    """Note the experiment of the script's ``command`` beside the records. If nodes run the script, only they
+    know that (``judge_on_node``). Raises OSError, and ConfigError if the script would begin anew although the
     folder's job has run, or would get another experiment's checkpoint."""
     records = folder / RECORDS
     if has_run and not records.exists() and not _has_option(command, text):
@@ -57,12 +58,20 @@ def begin_launch(
             "newest checkpoint in the script's own arguments"
         )
     records.mkdir(exist_ok=True)
+    leave_folder(records, has_succeeded=False)  # if the last launcher was killed
     if command:
         newest = newest_checkpoint(records, only_file="{folder}" not in text and "{step}" not in text)
         resumes = (
             shlex.join(resume_arguments(checked_words(text), newest.file, newest.updates)) if newest else ""
         )
         enter_folder(records, program_of(command, own_files(command)), resumes, is_default_folder)
+
+
+def judge_on_node(job: JobSpec, command: Sequence[str], resumes: Sequence[str]) -> None:
+    """Do for the launcher of ``job`` what it cannot without the script's ``command``, once in a launch."""
+    if job.save_records and not Path(job.save_records, VERDICT).exists():
+        own, is_default = program_of(command, own_files(command)), "default" in job.launch.split(",")
+        enter_folder(Path(job.save_records), own, shlex.join(resumes), is_default)
 
 
 def _has_option(command: Sequence[str], text: str) -> bool:
@@ -117,8 +126,7 @@ def _newest(text: str, records: Path) -> Checkpoint | None:
 def end_launch(text: str, folder: Path, has_succeeded: bool = False) -> None:
     """Note how the launch has ended, and delete the copies that a later checkpoint has made needless."""
     with contextlib.suppress(OSError, ConfigError):
-        if has_succeeded:
-            note_finished(folder / RECORDS)
+        leave_folder(folder / RECORDS, has_succeeded)
         if (folder / RECORDS / ASIDE).exists():
             _newest(text, folder / RECORDS)
 

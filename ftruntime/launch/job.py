@@ -25,13 +25,13 @@ from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import BadCheckpoint, folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
 from ftruntime.checkpoints.inventory import (
-    _restore_note,
     checkpoints_of,
     choose_checkpoints,
     job_id_of,
     note_launch,
     read_launch,
 )
+from ftruntime.checkpoints.jobs import withdraw_note
 from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.phase_ends import STOPPED
@@ -61,6 +61,7 @@ from ftruntime.resume.first_checkpoint import (
     launch_facts,
     loses_nothing,
     names_newest,
+    refuse_live_folder,
 )
 from ftruntime.step_count import Earlier
 from ftruntime.stores import Where, where
@@ -160,6 +161,7 @@ class LaunchedJob:
         self._is_superseded = self._has_joined = self._has_said_quorum = False
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
+            refuse_live_folder(folder)
             if options.resume:
                 script, has_lives = options.script or options.command, (folder / "lives").exists()
                 begin_launch(options.resume, script, folder, has_lives, options.is_default_folder)
@@ -195,7 +197,7 @@ class LaunchedJob:
         )
         self._supervisor = view.supervisor
         self._pool = self._listen_for_nodes(key) if options.ranks_per_node else None
-        self._continuity = Continuity(folder, self._checkpoints, begin_with)
+        self._continuity = Continuity(folder, self._checkpoints, begin_with, self._term is not None)
         self._launcher = self._create_launcher(store, key)
         if self._term is not None and self._term.number:
             self._launcher.lost_time.waited_to_start(time.monotonic() - began_s)
@@ -342,7 +344,7 @@ class LaunchedJob:
             self._errors.forward()
             if self._succeeded():
                 self._machine.families.release()
-            self._undo_if_refused()
+            self._withdraw_note()
             if options.resume:
                 end_launch(options.resume, options.folder, self._succeeded())
             head = self._last_head()
@@ -381,13 +383,11 @@ class LaunchedJob:
             self._claim.close()
         return self._succeeded()
 
-    def _undo_if_refused(self) -> None:
-        """Leave a job as it was, if it has refused this launch's settings."""
-        if self._is_refused(_JOB_FINISHED):
-            try:
-                request(partial(_restore_note, self._options.folder, self._checkpoints))
-            except (OSError, ConfigError) as error:
-                say(f"the job in {self._checkpoints} stays noted under the refused arguments: {error}")
+    def _withdraw_note(self) -> None:
+        """Leave no trace of a launch that the job has refused, or that has ended without training."""
+        if self._is_refused(_JOB_FINISHED) or self._succeeded():
+            with contextlib.suppress(OSError):
+                request(partial(withdraw_note, self._checkpoints, self._spec.job_id))
 
     def _note_export(self, head: Head | None) -> None:
         """Note whether the script has failed after the job's last step, so that it may be mended."""
@@ -622,6 +622,7 @@ class LaunchedJob:
 
     def _signalled(self, insists: bool, number: int) -> None:
         self._was_signalled = True
+        self._continuity.sign.leave()
         is_first = not self._supervisor.is_ending
         if insists or is_first:
             self._interrupted(number)

@@ -49,6 +49,7 @@ class Start(NamedTuple):
     owns_place:  whether the checkpoints lie inside that folder, and so move with it
     given:       the jobs in the path of ``--begin-with``, with only the checkpoints below that path
     requeued:    the unfinished jobs that an earlier attempt of this Slurm job has launched
+    awaited:     the notes of the jobs to which a launch of this command has come, without training yet
     taken:       the jobs of this process's earlier Trainers
     is_base:     whether ``given`` is known to be a base model, and not one of this command's jobs
     can_test:    whether it can repeat a step
@@ -60,6 +61,7 @@ class Start(NamedTuple):
     given: Sequence[StoredJob] = ()
     export: Export | None = None
     requeued: Sequence[StoredJob] = ()
+    awaited: Sequence[JobNote | None] = ()
     taken: Collection[str] = ()
     is_base: bool = False
     can_test: bool = False
@@ -394,7 +396,7 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
     # A pod that is made anew has the same paths and the same command, on another host.
     at_path = [home.note for home in homes if home.note.folder == here.folder]
     alike = [note for note in at_path if note.command == here.command and note.has_variables_of(here)]
-    alike = alike or [note for note in at_path if here.stage in note.stages]
+    alike = alike or [note for note in at_path if here.stage in note.stages or note in start.awaited]
     candidates = [with_linked(_launched_as(note, jobs)) for note in alike]
     remedy = "to continue, name one with --begin-with; to begin at step 0, give other --checkpoints"
     if not candidates and start.requeued:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from functools import reduce
+import contextlib
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints._kept import keep_file, protect
 from ftruntime.checkpoints.catalogue import below
-from ftruntime.checkpoints.inventory import _remember_note, launched_jobs, note_launch, read_launch
-from ftruntime.checkpoints.job_note import JobNote, StoredJob
-from ftruntime.checkpoints.jobs import given_jobs, job_notes, note_job
+from ftruntime.checkpoints.inventory import checkpoints_of, launched_jobs, note_launch, read_launch
+from ftruntime.checkpoints.job_note import StoredJob
+from ftruntime.checkpoints.jobs import given_jobs, job_note, job_notes, next_note, note_job, propose_note
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.checkpoints.unlisted import seal_unlisted
@@ -37,7 +37,9 @@ def launch_facts(folder: Path, place: Path) -> tuple[Start, list[StoredJob]]:
     earlier = (job for job in jobs if job.saved and restarts(slurm_attempt(), job.attempts))
     requeued = [job for job in earlier if not keep_file(location(newest([job]))).exists()]
     owns_place = place.resolve().parent == folder.resolve()
-    return Start(here, read_launch(folder).job_id, owns_place, requeued=requeued), jobs
+    proposed = {file.name[5:-5]: next_note(place, file.name[5:-5]) for file in place.glob("next-*.json")}
+    awaited = [job_note(place, one) for one, note in proposed.items() if note and note.stage == here.stage]
+    return Start(here, read_launch(folder).job_id, owns_place, requeued=requeued, awaited=awaited), jobs
 
 
 def names_newest(folder: Path, checkpoints: Path, given: Path | None) -> bool:
@@ -99,7 +101,7 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
         seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
         start, jobs = launch_facts(folder, checkpoints)
     own = choose(start, jobs).own
-    other_ids = {job.id for job in jobs if job not in own}  # their notes from release 0.6 may equal ours
+    strangers = {job.id for job in jobs if job not in own}
     flag = BeginWith(folder, checkpoints, given)
     begun = flag.saved_since(start.note, own, given_to)
     if was_applied := any(saved.has_begun for job in begun for saved in job.saved):
@@ -114,22 +116,7 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     choice = choose(start, jobs)
     if choice.action is Action.REFUSE:
         raise ConfigError(choice.message)
-    for job in choice.own if choice.action is Action.CONTINUE else ():
-        if job.note.process and _is_alive(Sign(checkpoints, job.id)):
-            raise ConfigError(
-                f"the job in {checkpoints} still runs without the launcher: to continue it, stop it first; "
-                "to begin anew, give other --checkpoints"
-            )
-    if own_ids := {job.id for job in choice.own if job.note.host}:
-        notes = job_notes(checkpoints)
-        homes = [note for job_id, note in notes.items() if job_id in own_ids and note != start.note]
-        if homes:
-            _remember_note(folder, homes[0], start.note)
-        here = reduce(JobNote.after, homes, start.note)
-        for job_id, note in notes.items():  # also of launches that have stored no run
-            is_own = note in homes and (job_id in own_ids or job_id not in other_ids)
-            if note != here and (is_own or job_id == start.job_id):
-                note_job(checkpoints, job_id, here)
+    _take_over(checkpoints, start, choice.own, strangers)
     base = location(choice.checkpoint).resolve()
     if choice.action is Action.BRANCH and base.parent.parent == checkpoints.resolve():
         try:
@@ -152,11 +139,45 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     return choice.checkpoint and str(location(choice.checkpoint).resolve())
 
 
-def _is_alive(sign: Sign) -> bool:
-    try:
-        return not sign.is_free()
-    finally:
-        sign.close(is_held=False)
+def _take_over(place: Path, start: Start, own: Sequence[StoredJob], strangers: Collection[str]) -> None:
+    """Make this launch's id one of those of its ``own`` jobs, by giving it their note. ``strangers`` are the
+    ids of other jobs, whose notes from release 0.6 may equal those."""
+    notes = job_notes(place)
+    launched = sorted(
+        (job for job in own if job.note.host and job.id in notes), key=lambda job: job.saved[-1:]
+    )
+    homes = [notes[job.id] for job in launched]
+    ids = [one for one, note in notes.items() if note in homes and one not in strangers]  # also without a run
+    twins = [
+        one
+        for one, note in notes.items()
+        if (note.folder, note.stage) == (start.note.folder, start.note.stage)
+    ]
+    for job_id in sorted({*ids, *twins, *(job.id for job in own)} - {start.job_id}):
+        _refuse_live(place, job_id)
+    if launched:
+        here = next_note(place, start.job_id) or start.note
+        for job_id in dict.fromkeys([*ids, start.job_id]):
+            if notes.get(job_id) != launched[-1].note:
+                note_job(place, job_id, launched[-1].note)
+        propose_note(place, start.job_id, here)
+
+
+def refuse_live_folder(folder: Path) -> None:
+    """Raise ConfigError if the job of ``folder`` runs in a copy of it, or on a host with its own locks."""
+    with contextlib.suppress(OSError):  # the test of the storage reports that
+        if job_id := read_launch(folder).job_id:
+            _refuse_live(checkpoints_of(folder), job_id)
+
+
+def _refuse_live(place: Path, job_id: str) -> None:
+    sign = Sign(place, job_id, slurm_attempt())
+    if not sign.is_free():
+        raise ConfigError(
+            f"the job in {place} is still running: to continue it, stop it first; to begin anew, give "
+            "another --folder and other --checkpoints"
+        )
+    sign.close()
 
 
 def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:

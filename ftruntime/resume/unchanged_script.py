@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.checkpoints.job_note import ARGUMENTS
+from ftruntime.checkpoints.job_note import ARGUMENTS, MOST_STAGES
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.observe import say
 from ftruntime.protocol.description import Program, differing, some
@@ -41,7 +41,7 @@ from .experiment import (
 from .table import Action, Case, State, changes_in, rule
 
 NOTE: Final = "experiment.json"
-MOST_STAGES: Final = 64
+VERDICT: Final = "verdict"  # of the present launch, once that is judged: whether it may finish the job
 
 
 class _Note(msgspec.Struct, frozen=True):
@@ -51,7 +51,6 @@ class _Note(msgspec.Struct, frozen=True):
     attempts: dict[str, str] = {}
     has_finished: bool = False
     stages: tuple[Program, ...] = ()
-    is_idle: bool = False  # the present launch repeats one of the stages
 
 
 def program_of(command: Sequence[str], files: Sequence[Path]) -> Program:
@@ -113,15 +112,13 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
         )
     if found:
         say(f"{differs}, but gets its checkpoints: for a new experiment, give another --folder")
-    if is_stage or (then.has_finished and not found):
-        note = msgspec.structs.replace(then, is_idle=is_stage)
-    else:
+    trains = not (is_stage or (then.has_finished and not found))
+    if trains:
         stages = (*then.stages, then.program)[-MOST_STAGES:] if then.has_finished else then.stages
         # A file that the experiment's first launch did not find is one of its outputs.
         program = own if found or not then.program.inputs else then.program
-        note = _Note(program, slurm_attempt(), stages=stages)
-    if note != then or not (records / NOTE).exists() or not resumes:
-        write_note(records / NOTE, note)
+        write_note(records / NOTE, _Note(program, slurm_attempt(), stages=stages))
+    write_note(records / VERDICT, trains)
     (records / "command").unlink(missing_ok=True)
 
 
@@ -132,6 +129,7 @@ def _is_longer(own: Program, other: Program) -> bool:
     return any(raises_end(name, *values) for name, values in changed.items())
 
 
-def note_finished(records: Path) -> None:
-    if (note := read_note(records / NOTE, _Note)) and not (note.is_idle or note.has_finished):
+def leave_folder(records: Path, has_succeeded: bool) -> None:
+    if has_succeeded and read_note(records / VERDICT, bool) and (note := read_note(records / NOTE, _Note)):
         write_note(records / NOTE, msgspec.structs.replace(note, has_finished=True))
+    (records / VERDICT).unlink(missing_ok=True)

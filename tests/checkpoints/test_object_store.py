@@ -480,5 +480,7 @@ def test_a_job_in_a_bucket_is_alive_while_it_writes_its_sign(place, monkeypatch)
     sign = Sign(place, "a")
     sign.hold()
     assert not Sign(place, "a").is_free()
-    sign.close(is_held=False)  # as after a kill
+    last = (place / "alive-a").read_bytes()
+    sign.close()
+    (place / "alive-a").write_bytes(last)  # as after a kill
     assert (place / "alive-a").exists() and Sign(place, "a").is_free()

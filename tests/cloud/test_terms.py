@@ -13,6 +13,7 @@ import pytest
 from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints.catalogue import RECORDED, durable
 from ftruntime.checkpoints.inventory import choose_checkpoints
+from ftruntime.checkpoints.jobs import renew_note
 from ftruntime.checkpoints.runs import Run, write_run
 from ftruntime.launch import _terms
 from ftruntime.launch._terms import Term
@@ -69,6 +70,7 @@ def launch(folder, place, given=""):
     choose_checkpoints(folder, str(place))
     term = Term(folder, place, "job", given)
     first = first_checkpoint(folder, place, Path(given) if given else None, term.given_to)
+    renew_note(place, term.job_id)  # as its ranks do
     durable(folder / "lives/replica-0.lives")
     return term, first
 

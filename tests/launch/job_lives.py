@@ -15,7 +15,7 @@ from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._earlier_runs import keep_base, keep_finished
 from ftruntime.checkpoints.catalogue import METADATA, RECORDED, durable, recorded
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
-from ftruntime.checkpoints.jobs import next_run_number
+from ftruntime.checkpoints.jobs import next_run_number, renew_note
 from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.rotation import settle
 from ftruntime.checkpoints.runs import INITIAL, Run, origin_of, run_of, write_run
@@ -89,7 +89,8 @@ class Life:
         choose_checkpoints(folder, str(self.place), (), name)
         given_to = Term(folder, self.place, name, str(job.given or "")).given_to if self.has_terms else ()
         first = first_checkpoint(folder, self.place, job.given, given_to)
-        continuity = Continuity(folder, self.place, first)
+        renew_note(self.place, job_id_of(folder))
+        continuity = Continuity(folder, self.place, first, self.has_terms)
         root = job_id_of(folder)
         run = self.place / root[:12]
         if not keeps_folder:

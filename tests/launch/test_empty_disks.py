@@ -13,7 +13,7 @@ from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
 from ftruntime.checkpoints.catalogue import METADATA, RECORDED, WITHDRAWN, durable, recorded, step_in
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
-from ftruntime.checkpoints.jobs import job_notes, next_run_number, note_job
+from ftruntime.checkpoints.jobs import job_notes, next_run_number, note_job, renew_note
 from ftruntime.checkpoints.rotation import settle
 from ftruntime.checkpoints.runs import Run, origin_of, run_of, write_run
 from ftruntime.launch import _step_ledgers
@@ -57,7 +57,8 @@ class Pods:
         if self.has_terms:
             Term(self.folder, self.place, name)
         base = first_checkpoint(self.folder, self.place, given)
-        continuity = Continuity(self.folder, self.place, base)
+        renew_note(self.place, job_id_of(self.folder))
+        continuity = Continuity(self.folder, self.place, base, self.has_terms)
         self.keeper = HistoryKeeper(self.folder / "lives", lambda failure: None)
         self.keeper.begin_launch(0.0, 0)
         job_id = job_id_of(self.folder)

@@ -493,6 +493,28 @@ def test_the_ranks_of_several_hosts_get_the_same_checkpoint(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.forks
+def test_a_node_refuses_another_experiment_although_its_launcher_lacks_the_script(tmp_path):
+    def launch(*arguments):
+        port = free_port_pair()
+        with Processes(tmp_path, FTHSDP_TOKEN="a secret of this test") as job:
+            job.fthsdp("launch", "--ranks=2", "--ranks-per-node=2", "--interface=lo", "--port", port, RESUME)
+            job.fthsdp("node", f"127.0.0.1:{port}", "--interface=lo", "--", "train.py", *arguments)
+            return job.statuses()[0], job.output
+
+    (tmp_path / "train.py").write_text(SCRIPT)
+    assert launch("--epochs", 1)[0] == 0
+    before = (tmp_path / "run/saves/experiment.json").read_bytes()
+    (tmp_path / "train.py").write_text(SCRIPT + "PENALTY = 2")
+    status, output = launch("--epochs", 1)
+    assert status and "in train.py" in output and "to begin anew" in output, output
+    assert starts(tmp_path) == [[0]] * 2 and (tmp_path / "run/saves/experiment.json").read_bytes() == before
+    (tmp_path / "train.py").write_text(SCRIPT)
+    assert launch("--epochs", 2)[0] == 0 and starts(tmp_path) == [[0, 1]] * 2
+    print(output)
+
+
+@pytest.mark.slow
+@pytest.mark.forks
 def test_the_error_for_a_script_that_has_begun_anew_advises_the_option(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     with Processes(tmp_path) as job:

@@ -21,7 +21,9 @@ from typing import Final
 import msgspec
 
 from ftruntime.driver.process import AGAIN
+from ftruntime.failure_record import JOB_REFUSED, FailureRecord
 from ftruntime.heartbeat import Vitals
+from ftruntime.launch._resume import judge_on_node
 from ftruntime.launch.ranks.error_output import ErrorOutput
 from ftruntime.launch.ranks.host_check import HostCheck
 from ftruntime.launch.ranks.local_ranks import (
@@ -446,6 +448,13 @@ class Node:
 
     def _start(self, job: JobSpec, work: Assignment) -> None:
         self._reach_folders(job, work)
+        try:
+            if work.serves_meeting:
+                judge_on_node(job, self._command, work.resume)
+        except (ConfigError, OSError) as error:
+            record = FailureRecord(0, JOB_REFUSED, str(error)) if isinstance(error, ConfigError) else None
+            self._exits = [RankExit(position, 2, str(error), record) for position in work.positions]
+            return
         for earlier in (self._meeting, self._sponsor, self._errors):
             if earlier is not None:
                 earlier.close()

@@ -47,7 +47,7 @@ from ftruntime.observe import say
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.resume.alive import Sign
-from ftruntime.resume.choice import Choice, Export, Start, cannot_tell, choose, restarts, state_of
+from ftruntime.resume.choice import Choice, Export, Start, cannot_tell, choose, state_of
 from ftruntime.resume.experiment import digests_of_file, slurm_attempt, variables_in
 from ftruntime.resume.table import Action, State
 from ftruntime.train.model.replica_collectives import gathered
@@ -251,17 +251,19 @@ class Restarts:
         begun = self._begun
         if self._is_recorded or not begun.place:
             return
-        self._is_recorded = True
-        for job_id, place in self._process.taken.items():
-            note = job_note(location(place), job_id) if job_id != begun.job_id else None
-            if note is not None and (note.loop == "ended" or (note.left and note.loop == "open")):
-                note_job(location(place), job_id, replace(note, loop="followed"))
-        self.note()
-        self._sign = self._sign or Sign(location(begun.place), begun.job_id)
+        place = location(begun.place)
+        place.mkdir(parents=True, exist_ok=True)
+        self._sign = self._sign or Sign(place, begun.job_id, self._note.attempts)
         self._sign.hold()
+        self._is_recorded = True
+        for job_id, where in self._process.taken.items():
+            note = job_note(location(where), job_id) if job_id != begun.job_id else None
+            if note is not None and (note.loop == "ended" or (note.left and note.loop == "open")):
+                note_job(location(where), job_id, replace(note, loop="followed"))
+        self.note()
         for job in self._choice.own[:1]:
             rotate_restarts(job)
-            delete(location(job.place) / f"trial-{job.id}")
+            delete(place / f"trial-{job.id}")
 
     def note(self, **changes: Any) -> None:
         """Store the job's note with ``changes``, unless this start has recorded nothing."""
@@ -282,31 +284,25 @@ class Restarts:
             self._sign.leave()
 
     def close(self) -> None:
-        if self._sign is not None:
-            self._sign.close(self._is_recorded)
+        if self._sign is not None and self._is_recorded:
+            self._sign.close()
             self._sign = None
 
     def _is_near(self, note: JobNote) -> bool:
         return note.shares(self._note, ARGUMENTS) or bool(note.attempts.keys() & self._note.attempts)
 
     def _chosen(self, can_test: bool) -> Choice:
-        """Choose, and keep the lock of the chosen job. Only the jobs that matter are asked if they live."""
+        """Choose among the jobs that are not alive. Asking takes time, so only some are asked."""
         signs: dict[str, Sign] = {}
         while True:
             choice = choose(self._start(can_test), self._jobs)
             asked = [job for job in (*choice.own, *choice.twins) if job.id not in signs]
-            for job in asked:
-                sign = signs[job.id] = Sign(location(job.place), job.id)
-                if not sign.is_free(restarts(self._note.attempts, job.note.attempts)):
-                    self._jobs = [
-                        one._replace(is_alive=True) if one.id == job.id else one for one in self._jobs
-                    ]
             if not asked:
-                break
-        self._sign = signs.pop(choice.own[0].id) if choice.own else None
-        for sign in signs.values():
-            sign.close(is_held=False)
-        return choice
+                self._sign = signs[choice.own[0].id] if choice.own else None
+                return choice
+            signs |= {job.id: Sign(location(job.place), job.id, self._note.attempts) for job in asked}
+            alive = {job.id for job in asked if not signs[job.id].is_free()}
+            self._jobs = [job._replace(is_alive=True) if job.id in alive else job for job in self._jobs]
 
     def _start(self, can_test: bool) -> Start:
         given, process = [], self._process

@@ -17,6 +17,7 @@ from typing import Final
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.deadline import request
 from ftruntime.checkpoints.job_note import UNSTEADY
+from ftruntime.checkpoints.jobs import renew_note
 from ftruntime.checkpoints.runs import Run, run_of
 from ftruntime.observe import say, say_error
 from ftruntime.protocol.config import JobConfig
@@ -184,6 +185,9 @@ class FinishedJob:
                 self._put_off.clear()
         elif resumed.loaded.short_schedule:
             raise MisfitError(resumed.loaded.short_schedule)
+        elif (me := self._me).launch and me.checkpoints and not (me.position or is_running):
+            with contextlib.suppress(OSError):  # the proposed note then still leads to the job
+                request(partial(renew_note, me.checkpoints, me.job_id))
         try:
             with self._in_initial_state(config):
                 while self._put_off:

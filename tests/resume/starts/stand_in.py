@@ -14,9 +14,9 @@ import msgspec
 from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._kept import protect
 from ftruntime.checkpoints.catalogue import RECORDED, durable, step_in
-from ftruntime.checkpoints.inventory import _restore_note, choose_checkpoints, job_id_of
+from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.job_note import HookEffect, RecordedStep
-from ftruntime.checkpoints.jobs import are_separate
+from ftruntime.checkpoints.jobs import are_separate, renew_note, withdraw_note
 from ftruntime.checkpoints.runs import Run, run_of, write_run
 from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.description import Program
@@ -25,7 +25,7 @@ from ftruntime.protocol.proof import Result
 from ftruntime.resume.experiment import digest, slurm_attempt
 from ftruntime.resume.first_checkpoint import first_checkpoint
 from ftruntime.resume.table import State
-from ftruntime.resume.unchanged_script import enter_folder, note_finished, program_of
+from ftruntime.resume.unchanged_script import enter_folder, leave_folder, program_of
 from ftruntime.train.membership import sources
 from ftruntime.train.membership.restarts import Restarts
 from ftruntime.train.runs._other_experiment import compared
@@ -72,13 +72,16 @@ class Site:
         vars(threading.main_thread()).pop("_fthsdp_process", None)
         with entered(process):
             for trial in process.trials:
-                before = _records()
+                before = _records(process)
                 try:
                     outcome = start.get(process.way, self._resumed)(process, trial)
                 except ConfigError as error:
-                    assert process.way != "alone" or _records() == before, "a refusal has changed a record"
+                    assert _records(process).items() >= before.items(), "a refusal has changed a record"
+                    assert process.way != "alone" or _records(process) == before, "a refusal has made one"
                     yield Outcome(refusal=str(error))
                     return
+                if outcome.step >= trial.until and process.way in ("default", "named"):
+                    assert _records(process).items() >= before.items(), "an idle start has changed a record"
                 yield outcome
 
     def _train(self, trial, first, place, run):
@@ -149,9 +152,12 @@ class Site:
             try:
                 other.check()
             except ConfigError:
-                _restore_note(folder, place)
+                withdraw_note(place, job_id)
                 raise
         run = Run(JobConfig(), job_id=job_id, program=own, launch=me.launch, attempts=slurm_attempt())
+        if self._states.get(first, Outcome()).step < trial.until:
+            renew_note(place, job_id)
+        withdraw_note(place, job_id)
         self._train(trial, first, place, run)
         return self._states.get(first, Outcome())
 
@@ -163,10 +169,10 @@ class Site:
         step = {"dies": 0, "saves": min(found.step + 2, trial.until - 1)}.get(trial.fate, trial.until)
         if step > found.step:
             self._states[process.folder] = Outcome(step, found.trained_by | {trial.experiment})
-        if trial.fate == "finishes":
-            note_finished(records)
+        leave_folder(records, trial.fate == "finishes")
         return found
 
 
-def _records():
-    return {path: path.read_bytes() for path in Path().glob("checkpoints-*/job-*")}
+def _records(process):
+    names = "checkpoints-*/job-*", "volume-*/job-*", f"{process.folder}/saves/experiment.json"
+    return {path: path.read_bytes() for name in names for path in Path().glob(name)}
