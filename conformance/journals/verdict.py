@@ -18,9 +18,9 @@ from ftruntime.stores import DamagedLog, StoreUnavailable
 
 from ..checker import BadEntry, CorruptLog, Entry, Result, check
 from ..checker.guarantees import HELD, NOT_EXERCISED
-from ..checker.tables import guarantees_table, invariants_table, untested
 from ._refusal import Uncheckable
 from .run_log import streamed_log
+from .tables import guarantees_table, invariants_table, untested
 
 CONVERGENCE = "catch-up convergence"
 AUDITED = ("equality", "gradient")  # without an audit, digests are 0 and sums are empty

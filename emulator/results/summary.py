@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from conformance.checker.tables import guarantees_table, invariants_table, titled_table
+from conformance.journals.tables import guarantees_table, invariants_table, titled_table
 from faultinject import AnyFault, causes_seen, kind_of
 from ftruntime.compiled import core_in_use
 from ftruntime.observe.stalls import PHASES, cause_words

@@ -237,7 +237,7 @@ def _verdict(outcome: Any, settings: RunSettings) -> str:
 
 
 def _not_tested(outcome: Any) -> str:
-    from conformance.checker.tables import untested
+    from conformance.journals.tables import untested
 
     found = outcome.summary
     subjects = untested(found["invariants"], outcome.expected, found.get("guarantees")).values()

@@ -10,8 +10,8 @@ import pytest
 
 from conformance.allreduce import AllReduceConformance
 from conformance.broken import Broken, Misuse
-from conformance.checker.tables import MEANINGS
 from conformance.jobs import JobConformance
+from conformance.journals.tables import MEANINGS
 from conformance.loaders import LoaderConformance
 from conformance.samples import SampleSourceConformance
 from conformance.snapshots import SnapshotStoreConformance

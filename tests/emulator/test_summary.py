@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from conformance.checker.tables import verdict
+from conformance.journals.tables import verdict
 from emulator.config.settings_file import make_settings
 from emulator.results.lost_time import Stalls
 from emulator.results.summary import Measured, clock, peak_rss, show, summary

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from .guarantees import GAPS, HELD, NEVER_CHECKED, NOT_EXERCISED, VIOLATED, Guarantee
+from ..checker.guarantees import GAPS, HELD, NEVER_CHECKED, NOT_EXERCISED, VIOLATED, Guarantee
 
 if TYPE_CHECKING:
     from rich.table import Table
