@@ -17,12 +17,15 @@
 #SBATCH --open-mode=append
 set -eu
 
-# With pyxis, only steps run in the container. So every command of fthsdp is a step, and gets these options:
-# container=(--container-image="$PWD/image.sqsh" --container-name=fthsdp --container-mounts="$PWD:$PWD" --container-workdir="$PWD")
+# With pyxis, only steps run in the container. So every command of fthsdp is a step, and gets these options. A host
+# keeps a named container and then ignores the image, so the name changes with the image's file.
+# container=(--container-image="$PWD/image.sqsh" --container-name="fthsdp-$(stat -Lc %Y image.sqsh)" --container-mounts="$PWD:$PWD" --container-workdir="$PWD")
 container=()
 
 # RDMA needs locked memory, so the login node's limits stay behind.
 step=(srun --propagate=NONE --no-kill "${container[@]}")
+# Some sites send SIGTERM to srun too, which then kills its tasks before they have saved. Slurm 26.05 can prevent that.
+[[ $(srun --help) != *--ignore-signals* ]] || step+=(--ignore-signals=TERM)
 here=("${step[@]}" --overlap --nodes=1 --ntasks=1 --nodelist="$SLURMD_NODENAME")
 
 FTHSDP_TOKEN=$(od -An -N16 -tx1 /dev/urandom | tr -d ' ')

@@ -91,10 +91,40 @@ def test_a_job_is_requeued_at_its_time_limit_only_if_it_has_stopped(
     assert job.output.splitlines() == ["trains", "saved", *["requeue 7"] * requeues]
 
 
-def test_with_the_guides_container_every_command_of_fthsdp_and_none_of_slurm_runs_in_it(tmp_path):
+def with_container(folder):
+    """Write an image, and the batch script with the guide's options for it."""
     guide = (ROOT / "docs/guides/cluster.md").read_text(encoding="utf-8")
     (lines,) = re.findall(r"^container=\(--.*?\)$", guide, re.M | re.S)
-    (tmp_path / "train.sbatch").write_text(EXAMPLE.read_text().replace("\ncontainer=()", f"\n{lines}"))
+    assert f"# {' '.join(lines.split())}\n" in EXAMPLE.read_text()
+    (folder / "train.sbatch").write_text(EXAMPLE.read_text().replace("\ncontainer=()", f"\n{lines}"))
+    (folder / "image.sqsh").touch()
+
+
+def steps(folder, usage=""):
+    """Return the arguments of each srun that runs fthsdp, if ``usage`` is its help."""
+    variables = stand_ins(folder, srun=f'[[ $1 = --help ]] && echo "{usage}" || echo "$*"')
+    output = subprocess.check_output(["bash", "train.sbatch"], cwd=folder, env=variables, timeout=60)
+    return [line for line in output.decode().splitlines() if " fthsdp " in line]
+
+
+def test_a_rebuilt_image_gets_a_container_of_another_name(tmp_path):
+    with_container(tmp_path)
+    names = []
+    for built in (1000, 1000, 2000):
+        os.utime(tmp_path / "image.sqsh", (built, built))
+        (name,) = set(re.findall(r"--container-name=(\S+)", " ".join(steps(tmp_path))))
+        names.append(name)
+    assert names[0] == names[1] != names[2]
+
+
+@pytest.mark.parametrize("usage", ["", "--ignore-signals=signals..."], ids=["Slurm 22.05", "Slurm 26.05"])
+def test_srun_ignores_sigterm_if_it_can(tmp_path, usage):
+    with_container(tmp_path)
+    assert ["--ignore-signals=TERM" in step for step in steps(tmp_path, usage)] == [bool(usage)] * 2
+
+
+def test_with_the_guides_container_every_command_of_fthsdp_and_none_of_slurm_runs_in_it(tmp_path):
+    with_container(tmp_path)
     srun = f"[[ $* != *--container-image=* ]] || export IMAGE=1; {STAND_INS['srun']}"
     says = 'echo "${0##*/} ${IMAGE:-0}" >>ran'
     variables = stand_ins(tmp_path, srun=srun, python=says, fthsdp=says, squeue=says)
