@@ -11,6 +11,7 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from ftruntime.files import read_bounded
 from ftruntime.formats import refusal_of_json
 
 VERSION: Final = 2  # 1 has no "does not apply"
@@ -77,12 +78,12 @@ def verdict(checks: Iterable[Check]) -> str:
 def load(path: Path) -> Results:
     """Read a report. Raises ValueError with one line that names the file and what is wrong."""
     try:
-        content = path.read_bytes()
+        content = read_bounded(path)
         if why := refusal_of_json(content, VERSION):
             raise ValueError(f"{path}: {why}")
         return msgspec.json.decode(content, type=Results)
     except OSError as error:
-        raise ValueError(f"{path}: {error.strerror}") from None
+        raise ValueError(f"{path}: {error.strerror}; name a conformance report") from None
     except msgspec.DecodeError as error:
         raise ValueError(f"{path} is not a conformance report: {error}") from None
 

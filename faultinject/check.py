@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from ftruntime.protocol.sizes import MOST_AMOUNT
+
 from .errors import ScheduleError, choose, shown
 from .fields import FIELDS
 from .points import POINTS
@@ -18,6 +20,8 @@ from .vocabulary import Fault, Group, Link, kind_of
 
 Kind = TypeVar("Kind", bound=Fault)
 _FIELD_AT_FAULT = re.compile(r" - at `\$\.(\w+)")  # the path that msgspec puts at the end
+# A shorter fault would end when it begins, and a shorter period would fill the memory with events.
+_LEAST = {"duration": 1e-6, "delay": 0, "seconds": 0, "period": 1e-3, "factor": 1, "count": 1, "versions": 1}
 
 
 def misfit(place: str, name: str, value: Any) -> ScheduleError:
@@ -62,6 +66,9 @@ def _check_ranges(fault: Fault, place: str) -> None:
         value = getattr(fault, name)
         if value is not None and not FIELDS[name].fits(value):
             raise misfit(place, name, value)
+        if value is not None and name in _LEAST and not _LEAST[name] <= value <= MOST_AMOUNT:
+            remedy = f"write a number from {_LEAST[name]:g} to {MOST_AMOUNT:g}"
+            raise ScheduleError(f"{place}.{name}: {shown(value)} does not fit; {remedy}")
 
 
 def check_onset(fault: Fault, place: str) -> None:

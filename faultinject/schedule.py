@@ -8,8 +8,10 @@ from typing import Any
 
 import msgspec
 
-from ftruntime.files import decoded
+from ftruntime.files import check_rows, decoded, read_input
 from ftruntime.formats import refusal
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_FILE_MIB
 
 from .check import check_fault
 from .decode import decode_job, decode_of_kinds, refuse_unknown
@@ -19,7 +21,6 @@ from .vocabulary import KINDS, AnyFault
 
 SCHEMA = 1
 MAX_FAULTS = 100_000
-MAX_BYTES = 64 * 2**20
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,7 +42,7 @@ def load(path: str | Path, shape: JobShape | None = None, kinds: Mapping[str, ty
     Raises ScheduleError, whose message begins with the path, for anything wrong with it.
     """
     try:
-        return loads(decoded(_read(Path(path))), shape, kinds)
+        return _schedule(read_json(path), shape, kinds)
     except ScheduleError as error:
         raise ScheduleError(f"{_printable(path)}: {error}") from None
 
@@ -50,7 +51,10 @@ def loads(
     text: str | bytes, shape: JobShape | None = None, kinds: Mapping[str, type[Any]] = KINDS
 ) -> Schedule:
     """Parse a schedule from JSON text, and check it as ``load`` does. Raises ScheduleError."""
-    raw = _json(text.encode(errors="surrogatepass") if isinstance(text, str) else text)
+    return _schedule(parse_json(text), shape, kinds)
+
+
+def _schedule(raw: Any, shape: JobShape | None, kinds: Mapping[str, type[Any]]) -> Schedule:
     if not isinstance(raw, dict):
         write = 'write an object, as {"schema": 1, "faults": [...]}'
         raise ScheduleError(f"schedule: {shown(raw)} is not a schedule; {write}")
@@ -89,7 +93,7 @@ def check(schedule: Schedule, shape: JobShape | None = None) -> None:
     """Raise ScheduleError at the first mistake. Targets must exist in ``shape``, by default
     ``schedule.job``."""
     _check_schema(schedule.schema)
-    _check_number(schedule.faults)
+    check_number(schedule.faults)
     for index, fault in enumerate(schedule.faults):
         check_fault(fault, f"faults[{index}]", shape or schedule.job)
 
@@ -108,32 +112,27 @@ def _faults(raw: dict[str, Any]) -> list[Any]:
         raise ScheduleError('faults: missing; write "faults": [...], which may be empty')
     if not isinstance(raw["faults"], list):
         raise ScheduleError(f"faults: {shown(raw['faults'])} is not a list; write a list of faults")
-    _check_number(raw["faults"])
+    check_number(raw["faults"])
     return raw["faults"]
 
 
-def _check_number(faults: Sequence[Any]) -> None:
+def check_number(faults: Sequence[Any]) -> None:
     if len(faults) > MAX_FAULTS:
         raise ScheduleError(f"faults: {len(faults)} are too many; write at most {MAX_FAULTS}")
 
 
-def _read(path: Path) -> bytes:
-    if path.is_dir():
-        raise ScheduleError("is a directory; name a schedule file in it")
+def read_json(path: str | Path) -> Any:
+    """Return the JSON value in a file of faults. Raises ScheduleError, whose message lacks the path."""
     try:
-        with path.open("rb") as file:
-            text = file.read(MAX_BYTES + 1)  # bounded, for a device or a pipe has no size to look at
-    except FileNotFoundError:
-        raise ScheduleError("no such file; check the path") from None
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or error
-        raise ScheduleError(f"cannot be read ({reason}); check the path and its permissions") from None
-    if len(text) > MAX_BYTES:
-        raise ScheduleError(f"more than {MAX_BYTES} bytes are too many for a schedule; write fewer faults")
-    return text
+        check_rows(content := read_input(Path(path), "a schedule file", MOST_FILE_MIB))
+    except ConfigError as error:
+        raise ScheduleError(str(error)) from None
+    return parse_json(decoded(content))
 
 
-def _json(text: bytes) -> Any:
+def parse_json(given: str | bytes) -> Any:
+    """Return the JSON value in a text of faults. Raises ScheduleError."""
+    text = given.encode(errors="surrogatepass") if isinstance(given, str) else given
     try:
         return msgspec.json.decode(text)
     except RecursionError:

@@ -7,6 +7,7 @@ from typing import TypeAlias
 import msgspec
 
 from ftruntime.placement import lay_out
+from ftruntime.protocol.sizes import refusal_of_size
 
 from .errors import ScheduleError, shown
 
@@ -38,6 +39,8 @@ class JobShape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             value = getattr(self, name)
             if type(value) is not int or value < 1:  # True is no number of replicas
                 raise ScheduleError(f"{name}: {shown(value)} does not fit; write an integer, 1 or more")
+        if refusal := refusal_of_size(self.replicas, self.ranks_per_replica):
+            raise ScheduleError(refusal)
         if self.min_replicas > self.replicas:
             raise ScheduleError(
                 f"min_replicas: {self.min_replicas} is more than the job's replicas, {self.replicas}; "

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+from typing import Any
+
 import click
 
 OK, WRONG, BAD_INPUT, INTERRUPTED = 0, 1, 2, 130
@@ -16,6 +19,15 @@ class UserError(click.ClickException):
     def __init__(self, message: str) -> None:
         super().__init__(message)
         self.ctx = click.get_current_context(silent=True)
+
+
+class Amount(click.FloatRange):
+    """A range of numbers that refuses "nan", which passes every comparison of click's."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if math.isnan(number := super().convert(value, param, ctx)):
+            self.fail("nan is no number; give one", param, ctx)
+        return number
 
 
 def one_line(text: str) -> str:

@@ -39,7 +39,9 @@ def refusal_of_json(content: bytes, known: int, key: str = "format") -> str:
     that is no such object also gives "", because the caller's parser reports it."""
     try:
         number = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).get(key)
-    except (msgspec.DecodeError, RecursionError):
+    except RecursionError:
+        return "it is nested too deeply; use the file as fthsdp wrote it"
+    except msgspec.DecodeError:
         return ""
     return "" if number is None else refusal(msgspec.json.decode(number), known, key)
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from ftruntime.checkpoints.inventory import checkpoints_of
+from ftruntime.files import read_bounded
 from ftruntime.observe._uncheckable import Loss, check_refusal, loss_in
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import where
@@ -34,7 +35,7 @@ def _own_stores_loss(folder: Path) -> Loss | None:
 
 
 def _other_stores_loss(folder: Path) -> Loss | None:
-    store = msgspec.json.decode((folder / CONNECT).read_bytes(), type=Connect).store
+    store = msgspec.json.decode(read_bounded(folder / CONNECT), type=Connect).store
     if (kind := split_kind(store)[0]) != "etcd":
         return None if kind == "embedded" else Loss.NO_HISTORY
     from ftruntime.stores.etcd.history import is_compacted

@@ -19,6 +19,7 @@ from conformance.checker import BadEntry, Entry, LogReader
 from conformance.checker.entries import typed
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import LAUNCHER
+from ftruntime.files import read_bounded
 from ftruntime.formats import refusal_of_json
 from ftruntime.log.clock_names import recorded_clocks
 from ftruntime.log.noted_config import CONFIG as CONFIG
@@ -76,7 +77,7 @@ def read_config(folder: Path) -> JobConfig:
 
 
 def _read_json(path: Path, known_format: int) -> bytes:
-    content = path.read_bytes()
+    content = read_bounded(path)
     if why := refusal_of_json(content, known_format):
         raise ConfigError(f"{path}: {why}")
     return content

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 
+from ftruntime.files import read_bounded
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
 
@@ -98,7 +99,7 @@ def read_planning(folder: Path) -> Planning | None:
     path = folder / FILE
     if not path.exists():
         return None
-    content = path.read_bytes()
+    content = read_bounded(path)
     if why := refusal_of_json(content, FORMAT):
         raise ConfigError(f"{path}: {why}")
     return msgspec.json.decode(content, type=Planning)

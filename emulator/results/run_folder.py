@@ -22,7 +22,7 @@ import msgspec
 
 import faultinject
 from faultinject import AnyFault, JobShape, Schedule
-from ftruntime.files import write_atomic
+from ftruntime.files import read_bounded, write_atomic
 from ftruntime.formats import FIRST, refusal
 from ftruntime.protocol.errors import ConfigError
 
@@ -36,7 +36,6 @@ SUMMARY, TRACE, ERROR = "summary.json", "trace.perfetto.json", "error.txt"
 OF_WORKERS = ("events.*.log", "events.*.error")
 FILES = (SETTINGS, SCHEDULE, EVENTS, SUMMARY, TRACE, ERROR)
 RUNS = Path("runs")  # parent of default run folders
-MOST_BYTES = 64 << 20  # of a summary
 MOST_NAMES = 1_000
 
 
@@ -95,9 +94,7 @@ class RunDir:
         """Read the run's summary. Raises ConfigError if it is missing or damaged."""
         path = self.path / SUMMARY
         try:
-            if path.stat().st_size > MOST_BYTES:
-                raise ConfigError(f"{path} is longer than {MOST_BYTES} bytes: it is no summary")
-            found = msgspec.json.decode(path.read_bytes())
+            found = msgspec.json.decode(read_bounded(path))
         except OSError as error:
             raise ConfigError(
                 f"{path} cannot be read ({error.strerror}): the run has not ended; run it again"

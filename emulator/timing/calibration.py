@@ -9,7 +9,6 @@ from __future__ import annotations
 import gzip
 import math
 import re
-import zlib
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -19,8 +18,9 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ftruntime.files import decoded
+from ftruntime.files import decoded, read_input
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_TRACE_MIB
 
 from .costs import Costs
 from .work import FAMILY_OF, PRODUCT_KINDS, Work, attention, product
@@ -104,11 +104,12 @@ def calibrated(costs: Costs, file: Path, model: Gpu, gpus_per_host: int) -> Cost
 
 
 def _read(file: Path) -> _Trace:
-    content = file.read_bytes()
     try:
-        text = gzip.decompress(content) if content.startswith(b"\x1f\x8b") else content
-        return msgspec.json.decode(decoded(text), type=_Trace)
-    except (msgspec.DecodeError, EOFError, gzip.BadGzipFile, zlib.error) as error:
+        content = read_input(file, "a profiler trace", MOST_TRACE_MIB, {b"\x1f\x8b": gzip.open})
+        return msgspec.json.decode(decoded(content), type=_Trace)
+    except ConfigError as error:
+        raise ConfigError(f"{file}: {error}") from None
+    except (msgspec.DecodeError, RecursionError) as error:
         raise ConfigError(f"{file} is no profiler trace ({error}): {RECORD_IT}") from None
 
 

@@ -8,25 +8,25 @@ import gzip
 import io
 import lzma
 import re
-import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 
-from ftruntime.files import decoded
+from ftruntime.files import Unpackers, check_rows, decoded, read_input
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_LOG_MIB
 
 from ..errors import ScheduleError, shown
 from .times import UNIT_SIGNS, UNITS
 
-MOST_BYTES = 128 * 2**20
 HEADER_LINES = 100  # in which the names of the columns must stand
 SEPARATORS = (",", ";", "\t", "|")
 MOST_LISTED = 30  # columns that a message names
 MOST_COLUMNS = 1000  # of JSON objects, whose keys may all differ
-_UNPACK: dict[bytes, Callable[[Any], Any]] = {
+_UNPACK: Unpackers = {
     b"\x1f\x8b": gzip.open,
     b"\xfd7zXZ": lzma.open,
     b"BZh": bz2.open,
@@ -55,16 +55,12 @@ def text_of(path: Path) -> str:
 
 
 def _bytes_of(path: Path) -> bytes:
-    """Read the file, unpacking gzip, xz and bzip2. A device or an archive may be endless, hence the limit."""
     try:
-        with path.open("rb") as file:
-            unpack = next((each for mark, each in _UNPACK.items() if file.peek(8).startswith(mark)), None)
-            raw: bytes = (unpack(file) if unpack else file).read(MOST_BYTES + 1)
-    except (OSError, EOFError, ValueError, lzma.LZMAError, zlib.error) as error:
-        reason = getattr(error, "strerror", None) or error
-        raise ScheduleError(f"{path} cannot be read ({reason}); check the path and the file") from None
-    if len(raw) > MOST_BYTES:
-        raise ScheduleError(f"{path} has more than {MOST_BYTES >> 20} MiB; keep the newest rows")
+        check_rows(raw := read_input(path, "a log of failures", MOST_LOG_MIB, _UNPACK))
+    except ConfigError as error:
+        raise ScheduleError(f"{path}: {error}") from None
+    except lzma.LZMAError as error:
+        raise ScheduleError(f"{path}: cannot be read ({error}); check the path and the file") from None
     return raw
 
 

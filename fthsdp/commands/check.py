@@ -12,6 +12,7 @@ import msgspec
 from conformance.journals.verdict import CONVERGENCE, judge, limit_convergence
 from emulator.rehearsal import summary
 from ftruntime.command_line import OK, WRONG, UserError
+from ftruntime.files import read_bounded
 from ftruntime.formats import refusal_of_json
 
 
@@ -69,7 +70,7 @@ def _convergence_of_dry_run(folder: Path) -> _Guarantee | None:
     """Return what a dry run in ``folder`` has said about convergence, if there was one. Raises UserError."""
     file = folder / summary.FILE
     try:
-        content = file.read_bytes()
+        content = read_bounded(file)
         if why := refusal_of_json(content, summary.FORMAT):
             raise UserError(f"{file}: {why}")
         checked = msgspec.json.decode(content, type=_Summary).check

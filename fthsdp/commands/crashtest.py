@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,7 +10,7 @@ import click
 
 from emulator.gpu.models import parse_gpus
 from faultinject import ScheduleError
-from ftruntime.command_line import OK, WRONG, UserError
+from ftruntime.command_line import OK, WRONG, Amount, UserError
 from ftruntime.protocol.errors import ConfigError
 
 from ..crashtest.faults import check_kinds, read_case
@@ -54,12 +53,12 @@ FILE: Final = click.Path(dir_okay=False, path_type=Path)
 )
 @click.option(
     "--tolerance",
-    type=click.FloatRange(0, 1),
+    type=Amount(0, 1),
     help="Relative difference of tensors that counts as rounding.  [default: from the baseline runs]",
 )
 @click.option(
     "--patience",
-    type=click.FloatRange(1),
+    type=Amount(1, 1e6),
     default=PATIENCE_S,
     help="Seconds without an update or a save after which the job counts as stalled.",
 )
@@ -103,9 +102,6 @@ def crashtest(**options: Any) -> int:
 
 
 def _test(options: dict[str, Any]) -> int:
-    for name in ("tolerance", "patience"):
-        if math.isnan(options[name] or 0):
-            raise ConfigError(f"--{name} is nan: give a number")
     if options["mock_gpu"]:
         parse_gpus(options["mock_gpu"])
     only, without = ([kind for kind in options[name].split(",") if kind] for name in ("only", "without"))

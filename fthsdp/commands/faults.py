@@ -14,6 +14,7 @@ from faultinject import KINDS, POINTS, JobShape, Patterns, Schedule, ScheduleErr
 from faultinject.fuzz import formats
 from faultinject.shape import BUILDINGS
 from ftruntime.command_line import OK, UserError
+from ftruntime.files import read_bounded
 from ftruntime.formats import refusal_of_json
 
 from ..cli import to_write
@@ -98,13 +99,13 @@ def _reached(campaign: Path) -> dict[str, int] | None:
     if it has no such report. Raises UserError."""
     path = campaign / "report.json"
     try:
-        content = path.read_bytes()
+        content = read_bounded(path)
         if why := refusal_of_json(content, formats.REPORT):
             raise UserError(f"{path}: {why}")
         found: Any = json.loads(content)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, RecursionError) as error:
         raise UserError(f"{path} cannot be read ({error}); name another --campaign") from None
     points = found.get("points") if isinstance(found, dict) else None
     return points if isinstance(points, dict) else None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -11,7 +10,7 @@ from typing import Any
 
 import click
 
-from ftruntime.command_line import UserError
+from ftruntime.command_line import Amount, UserError
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch import command as real
 from ftruntime.launch.job import Options
@@ -27,7 +26,7 @@ MOCK_GPU = click.Option(
 )
 SLOWDOWN = click.Option(
     ["--slowdown"],
-    type=click.FloatRange(1, 1e6),
+    type=Amount(1, 1e6),
     help="With --mock-gpu: factor for the job's timeouts. By default the ranks of a node for each core.",
 )
 CHOICES = (
@@ -49,7 +48,7 @@ CHOICES = (
     ),
     click.Option(
         ["--compute-mib"],
-        type=click.FloatRange(0, 1e6, min_open=True),
+        type=Amount(0, 1e6, min_open=True),
         help="With --mock-gpu: skip the computation of larger tensors.",
     ),
 )
@@ -95,9 +94,6 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, json_file: Path | None,
 
     choices = Choices(*map(given.pop, Choices._fields))
     check_writable("--json", json_file)
-    for option, number in (("--compute-mib", choices.compute_mib), ("--slowdown", slowdown)):
-        if math.isnan(number or 0):
-            raise ConfigError(f"{option} is nan: give a number")
     try:
         launch = LaunchOnHosts(Options(**given), gpus, slowdown, choices)
     except ScheduleError as error:

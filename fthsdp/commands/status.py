@@ -14,6 +14,7 @@ from rich.live import Live
 from rich.table import Column, Table
 from rich.text import Text
 
+from ftruntime.command_line import Amount
 from ftruntime.launch._replica_history import FINISHED, ReplicaHistory, replica_history
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe import status_text as text
@@ -46,7 +47,7 @@ Examples:
     "--every",
     default=1.0,
     show_default=True,
-    type=click.FloatRange(0.1, 3600),
+    type=Amount(0.1, 3600),
     help="Seconds between refreshes.",
 )
 @click.option(
@@ -220,8 +221,7 @@ def _summary(found: dict[str, Any]) -> list[str]:
         return lines
     lines += [f"time lost: {text.lost_text(found)}", *text.remarks(found)]
     if found["reason"] and not up and found["status"] not in text.OVER:
-        # The table names recovering replicas with their restart, where the plan has their incarnation.
-        lines.append(f"last known state: {found['reason'].partition(', catching up: ')[0]}")
+        lines.append(f"last known state: {found['reason']}")
     return lines
 
 

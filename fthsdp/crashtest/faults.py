@@ -15,12 +15,13 @@ from typing import Any, Final, TypeAlias, get_args, get_type_hints
 import msgspec
 from msgspec.structs import replace
 
-from faultinject import KINDS, JobShape, Schedule, ScheduleError, kind_of, load
+from faultinject import KINDS, JobShape, Schedule, ScheduleError, kind_of
 from faultinject import vocabulary as v
 from faultinject.check import check_fault
 from faultinject.decode import decode_of_kinds, refuse_unknown
 from faultinject.live.effects import EFFECTS
 from faultinject.live.injector import START
+from faultinject.schedule import check_number, parse_json, read_json
 from faultinject.vocabulary.base import Trait
 
 from .history import History
@@ -110,16 +111,15 @@ def read_case(source: str | Path | Schedule | Sequence[Any]) -> Case:
     """Read faults from a schedule, its file, JSON text, or a list. Raises ScheduleError."""
     raw: Any = source.faults if isinstance(source, Schedule) else source
     if isinstance(source, str | Path):
+        inline = str(source).lstrip().startswith(("[", "{"))
         try:
-            inline = str(source).lstrip().startswith(("[", "{"))
-            raw = msgspec.json.decode(str(source) if inline else Path(source).read_bytes())
-        except (OSError, msgspec.DecodeError) as error:
-            if not inline:
-                load(source)  # it has the better message
-            raise ScheduleError(f"the faults are not JSON ({error}); write a list of faults") from None
+            raw = parse_json(str(source)) if inline else read_json(source)
+        except ScheduleError as error:
+            raise ScheduleError(f"{'the faults' if inline else source}: {error}") from None
     raw = raw.get("faults", [raw]) if isinstance(raw, dict) else raw
     if not isinstance(raw, list | tuple) or not raw:
         raise ScheduleError('no faults are given; write a list, as [{"kind": "job_killed", "step": 5, ...}]')
+    check_number(raw)
     case = tuple(
         decode_of_kinds(msgspec.to_builtins(f), f"faults[{i}]", SUPPORTED) for i, f in enumerate(raw)
     )

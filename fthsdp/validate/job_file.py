@@ -23,6 +23,7 @@ from faultinject.records.read import read_record
 from faultinject.records.rows import printable
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_RANKS
 
 from .folders import Figures, figures_of, open_folder, with_seen
 from .job import DERIVED, MONTH_HOURS, PlannedJob, Section, Source
@@ -30,7 +31,6 @@ from .quantities import SHARES, amount, full_name, kind_of
 from .record import log_sources, repair_times
 from .yaml_text import KeyPath, Lines, file_text, parsed
 
-MOST_GPUS = 1 << 24
 MOST_REPLICAS = 256
 MOST_RUN_HOURS = 24.0 * 365
 MOST_SEEDS = 10_000
@@ -353,8 +353,8 @@ def _layout_complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
     if job.min_replicas > layout.replicas:
         least = f"layout.min_replicas {job.min_replicas}"
         yield "layout.min_replicas", f"{least} is more than layout.replicas {layout.replicas}; lower it"
-    if gpus > MOST_GPUS:
-        yield "cluster.gpus", f"cluster.gpus {gpus:,} is too many; write at most {MOST_GPUS:,}"
+    if gpus > MOST_RANKS:
+        yield "cluster.gpus", f"cluster.gpus {gpus:,} is too many; write at most {MOST_RANKS:,}"
     if not 1 <= layout.replicas <= min(gpus, MOST_REPLICAS):
         most = min(gpus, MOST_REPLICAS)
         yield "layout.replicas", f"layout.replicas {layout.replicas} does not fit; write 1 to {most}"

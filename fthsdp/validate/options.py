@@ -18,8 +18,9 @@ import msgspec
 from emulator.results.run_folder import is_run
 from faultinject import ScheduleError
 from ftruntime.command_line import UserError
-from ftruntime.files import write_atomic
+from ftruntime.files import read_bounded, write_atomic
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_PROCESSES
 
 from ..pool import ENGINES, LOCAL, PoolError
 from .job import PlannedJob
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-MOST_JOBS = 1024
 PAGE_MARK = b'<script type="application/json" id="figures">'
 # What these commands write, and how to tell it from something else of that name.
 OWN: dict[str, Callable[[Path], bool]] = {
@@ -79,8 +79,8 @@ def run_options(out: str) -> Callable[[F], F]:
 
 def with_runs(job: PlannedJob, seeds: int | None, hours: float | None, jobs: int) -> PlannedJob:
     """Return the job with --seeds and --hours applied. Raises UserError."""
-    if not 1 <= jobs <= MOST_JOBS:
-        raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_JOBS}, as {os.cpu_count() or 1}")
+    if not 1 <= jobs <= MOST_PROCESSES:
+        raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_PROCESSES}, as {os.cpu_count() or 1}")
     if seeds is not None and seeds < 1:
         raise UserError(f"--seeds {seeds} does not fit; write 1 or more")
     if hours is not None and not 0 < hours < 24 * 366:
@@ -174,5 +174,8 @@ def _is_empty(path: Path) -> bool:
 
 
 def _contains(path: Path, *marks: bytes) -> bool:
-    content = path.read_bytes() if path.is_file() else b""
+    try:
+        content = read_bounded(path) if path.is_file() else b""
+    except OSError:
+        return False
     return all(mark in content for mark in marks)

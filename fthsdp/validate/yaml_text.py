@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from faultinject.errors import shown
-from ftruntime.files import decoded
+from ftruntime.files import decoded, read_input
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_SETTINGS_MIB
 
-MOST_BYTES = 1 << 20
 # These limits hold after aliases are expanded: a kilobyte of them can stand for gigabytes, or for a circle.
 MOST_VALUES = 20_000
 MOST_DEPTH = 8
@@ -32,17 +32,12 @@ Lines = dict[KeyPath, int]
 def file_text(path: Path) -> str:
     """Return the text of a job file. Raises ConfigError, with a message to be appended to the file's path."""
     try:
-        with path.open("rb") as file:
-            raw = file.read(MOST_BYTES + 1)
-        if len(raw) > MOST_BYTES:
-            raise ConfigError(f" is longer than {MOST_BYTES} bytes; that is no job file")
-        if "\0" in (text := decoded(raw)):
-            raise ConfigError(" is not text; name a YAML file")
-        return text.replace("\N{NO-BREAK SPACE}", " ")  # as text copied from a web page has
-    except FileNotFoundError:
-        raise ConfigError(": no such file; check the path") from None
-    except OSError as error:
-        raise ConfigError(f" cannot be read ({error.strerror}); check the path and its permissions") from None
+        text = decoded(read_input(path, "a YAML file", MOST_SETTINGS_MIB))
+    except ConfigError as error:
+        raise ConfigError(f": {error}") from None
+    if "\0" in text:
+        raise ConfigError(" is not text; name a YAML file")
+    return text.replace("\N{NO-BREAK SPACE}", " ")  # as text copied from a web page has
 
 
 def parsed(text: str) -> tuple[Any, Lines]:

@@ -14,9 +14,11 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from ftruntime.command_line import Amount
 from ftruntime.observe import echo, log_as, say, say_error
 from ftruntime.observe.stderr import never_blocking
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_PROCESSES, MOST_REPLICAS, refusal_of_size
 from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
@@ -39,7 +41,9 @@ def _replica_range(context: click.Context, option: click.Parameter, given: str) 
     """Parse ``--replicas N`` or ``MIN:MAX``. Return N or MAX, and store MIN in the option
     ``min_replicas``.
     """
-    numbers = [int(click.IntRange(1)(part, option, context) or 0) for part in given.split(":", 1)]
+    numbers = [
+        int(click.IntRange(1, MOST_REPLICAS)(part, option, context) or 0) for part in given.split(":", 1)
+    ]
     if numbers[0] > numbers[-1]:
         raise click.BadParameter(f"{given} begins with the larger number: write MIN:MAX")
     context.params["min_replicas"] = numbers[0] if len(numbers) > 1 else 0
@@ -129,7 +133,7 @@ class LaunchCommand(click.Command):
 @click.option("--history", is_flag=True, help="Keep all logs, so that fthsdp check works for a long job.")
 @click.option(
     "--rest",
-    type=click.FloatRange(0),
+    type=Amount(0, 1e6),
     help="Restart backoff in seconds. By default 0 after a first failure, and then 1, 2, 4 and so on.",
 )
 @click.option(
@@ -180,7 +184,13 @@ def launch(**options: Any) -> int:
       fthsdp launch --replicas 5 --folder more --begin-with run/checkpoints -- train.py
       fthsdp launch --replicas 4 --ranks 16 --ranks-per-node 8 --interface eth0
     """
-    return run_job(Options(**options))
+    given = Options(**options)
+    if refusal := refusal_of_size(given.replicas, given.ranks):
+        raise click.UsageError(refusal)
+    if (local := given.ranks_per_node or given.replicas * given.ranks) > MOST_PROCESSES:
+        remedy = f"give a --ranks-per-node of at most {MOST_PROCESSES:,}, or try this size with fthsdp run"
+        raise click.UsageError(f"{local:,} ranks are too many for one host: {remedy}")
+    return run_job(given)
 
 
 @never_blocking()

@@ -21,6 +21,8 @@ from typing import NamedTuple, get_type_hints
 
 import msgspec
 
+from .sizes import MOST_INTEGER
+
 
 class Scope(enum.IntEnum):
     OWN = 1
@@ -34,6 +36,7 @@ class Setting(NamedTuple):
 
     argument:  the name under which users know it, if that is not the field's
     least:     its lowest valid value, if it is a count
+    most:      its highest valid value, if it is an integer
     derived:   the Trainer computes it from the data and the state, so it is no change that a user has made
     follows:   it follows from the model and the job's size, so messages name it only if nothing else differs
     unhashed:  it is not OWN, but released digests lack it. Leaders compare it in their records instead
@@ -42,6 +45,7 @@ class Setting(NamedTuple):
     scope: Scope = Scope.STATE
     argument: str = ""
     least: int | None = None
+    most: int = MOST_INTEGER
     derived: bool = False
     follows: bool = False
     unhashed: bool = False

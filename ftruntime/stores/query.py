@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from ftruntime.files import read_bounded
 from ftruntime.formats import refusal_of_json
 from ftruntime.observe.report import Report
 from ftruntime.observe.status import status
@@ -70,7 +71,7 @@ def connect(where: str, job: str, variables: Mapping[str, str] = os.environ) -> 
     if folder.is_dir():
         path = folder / CONNECT
         try:
-            content = path.read_bytes()
+            content = read_bounded(path)
             if why := refusal_of_json(content, FORMAT):
                 raise ConfigError(f"{path}: {why}")
             return msgspec.json.decode(content, type=Connect)

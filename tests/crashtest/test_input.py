@@ -17,7 +17,7 @@ from fthsdp.crashtest.submission import import_libraries
         (["--", "no-such-program"], "there is no program no-such-program"),
         (["--reference", "none.py", "--", "a.py"], "there is no script none.py"),
         (["--only", "crsh", "--", "a.py"], "crash"),
-        (["--tolerance", "nan", "--", "a.py"], "--tolerance is nan"),
+        (["--tolerance", "nan", "--", "a.py"], "'--tolerance': nan is no number"),
         (["--allow", "*", "--", "a.py"], "--allow would match everything"),
         (["--json", "a.py/report.json", "--", "a.py"], "name a file that can be written"),
         (["--resume", "'", "--", "a.py"], "cannot be split into words"),

@@ -116,7 +116,7 @@ def test_json_files_and_dashed_keys_are_accepted(tmp_path):
         ({"locales": ("tlh_QO",)}, "faker has no locale 'tlh_QO'"),
         ({"corpus": ("no-such.txt",)}, "corpus file no-such.txt is missing"),
         ({"corpus": (".",)}, "corpus file . is a directory"),
-        ({"replicas": 10**9}, "64000000000 ranks (1000000000 replicas x 64) need about"),
+        ({"ranks_per_replica": 10**6, "fidelity": "tensor"}, "(12 replicas x 1000000) need about"),
         (
             {"overrides": {"timeouts": {"round": 95.0}}},
             "timeouts.round 95 s is too long for timeouts.lease 90 s",
@@ -173,7 +173,7 @@ def test_a_missing_file_a_directory_or_an_endless_file_is_refused(tmp_path):
         make_settings({}, tmp_path)
     big = tmp_path / "big.toml"
     big.write_bytes(b"#" * ((1 << 20) + 1))
-    with pytest.raises(ConfigError, match="longer than 1048576 bytes"):
+    with pytest.raises(ConfigError, match="more than 1 MiB"):
         make_settings({}, big)
 
 

@@ -64,7 +64,7 @@ def test_a_mistake_is_named_with_its_line(tmp_path, text, said):
 
 
 def test_a_missing_file_is_refused(tmp_path):
-    with pytest.raises(ScheduleError, match="cannot be read"):
+    with pytest.raises(ScheduleError, match="no such file"):
         read_record(tmp_path / "none")
 
 

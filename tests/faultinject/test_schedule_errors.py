@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from faultinject import KINDS, JobShape, Schedule, ScheduleError, check, dump, dumps, load, loads, schedule
+from faultinject import KINDS, JobShape, Schedule, ScheduleError, check, dump, dumps, load, loads
 from faultinject.fields import FIELDS
 from faultinject.schedule import MAX_FAULTS
 from faultinject.vocabulary import JOB_KINDS, Crash, Hang, StoreSlow
@@ -309,23 +309,14 @@ def test_files_that_cannot_be_read_are_named(tmp_path):
     (tmp_path / "broken.json").write_text("[")
     for name, why in (
         ("gone.json", "no such file; check the path"),
-        ("", "is a directory; name a schedule file in it"),
+        ("", "is a directory; name a schedule file"),
         ("broken.json", "not JSON: input data was truncated; mend the syntax"),
-        ("broken.json/inner", "cannot be read (Not a directory); check the path and its permissions"),
+        ("broken.json/inner", "cannot be read (Not a directory); check the path and the file"),
     ):
         path = tmp_path / name
         with pytest.raises(ScheduleError) as caught:
             load(path)
         assert str(caught.value) == f"{path}: {why}"
-
-
-def test_a_file_beyond_the_size_limit_is_not_read_to_its_end(tmp_path, monkeypatch):
-    monkeypatch.setattr(schedule, "MAX_BYTES", 10)
-    (tmp_path / "long.json").write_text(" " * 11)
-    with pytest.raises(ScheduleError) as caught:
-        load(tmp_path / "long.json")
-    why = "more than 10 bytes are too many for a schedule; write fewer faults"
-    assert str(caught.value) == f"{tmp_path / 'long.json'}: {why}"
 
 
 def test_a_path_that_cannot_be_written_is_named(tmp_path):

@@ -79,7 +79,7 @@ def test_the_smallest_valid_configuration_is_accepted(values):
 @pytest.mark.parametrize("name", Timeouts.__struct_fields__)
 @pytest.mark.parametrize("value", [0.0, -1.0, float("inf"), float("nan"), 1e9])
 def test_a_timeout_must_be_a_positive_number_of_seconds(name, value):
-    line = f"timeouts.{name} is {value} s: it must be above 0 and below 1e9"
+    line = f"timeouts.{name} is {value} s: it must be at least 0.0001 and below 1e9"
     assert complaint({"timeouts": {name: value}}) == line
 
 

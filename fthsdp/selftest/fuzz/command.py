@@ -18,8 +18,9 @@ from faultinject.fuzz import draw_case, formats
 from fthsdp.pool import ENGINES, LOCAL, PoolError
 from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError
 from ftruntime.compat.torch_version import require_torch
-from ftruntime.files import write_atomic
+from ftruntime.files import read_bounded, write_atomic
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_PROCESSES
 
 from .campaign import verdicts
 from .failure import ALIKE, FAILURES, FILES, REPORT, smaller, write_failure
@@ -31,7 +32,6 @@ from .run import Verdict
 from .tally import Tally
 
 MINUTES = 1.0
-MOST_JOBS = 1024
 SHRUNK = 10  # failures that are shrunk: those of one campaign often share a bug
 UNFINISHED = b"{}\n"  # marks the folder as a campaign's until the report is written
 OUT_HELP = "Folder for the report and the failures; one that is there must be empty or a campaign's."
@@ -113,8 +113,8 @@ def _check(minutes: float | None, schedules: int | None, jobs: int, seed: int) -
         raise UserError(f"--minutes {minutes:g} does not fit; write a number above 0, as 10")
     if schedules is not None and schedules < 1:
         raise UserError(f"--schedules {schedules} does not fit; write 1 or more")
-    if not 1 <= jobs <= MOST_JOBS:
-        raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_JOBS}, as {os.cpu_count() or 1}")
+    if not 1 <= jobs <= MOST_PROCESSES:
+        raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_PROCESSES}, as {os.cpu_count() or 1}")
     if not 0 <= seed < 2**64:
         raise UserError(f"--seed {seed} does not fit; write 0 to 2**64 - 1")
 
@@ -134,7 +134,7 @@ def _prepare(out: Path) -> None:
 
 def _is_campaign(out: Path) -> bool:
     try:
-        content = (out / REPORT).read_bytes()
+        content = read_bounded(out / REPORT)
         keys = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).keys()
     except (OSError, ValueError, msgspec.DecodeError, RecursionError):
         return False

@@ -12,14 +12,14 @@ from conformance.simulator.validation import loads
 from faultinject import ScheduleError, check
 from faultinject.fuzz import Case, formats
 from ftruntime.command_line import OK, WRONG, UserError
+from ftruntime.files import read_input
 from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_SETTINGS_MIB
 
 from .failure import story
 from .histories import replay_history
 from .run import run, settings_of
-
-MOST_BYTES = 1 << 20
 
 
 def replay(file: Path) -> int:
@@ -35,8 +35,7 @@ def replay(file: Path) -> int:
 def read_case(file: Path) -> Case | History:
     """Read and validate a saved fuzzing case. Raises UserError if it is unreadable or invalid."""
     try:
-        with file.open("rb") as opened:
-            content = opened.read(MOST_BYTES)
+        content = read_input(file, "a case.json", MOST_SETTINGS_MIB)
         if b'"launches"' in content:
             return loads(content)
         if why := refusal_of_json(content, formats.CASE):
@@ -44,8 +43,6 @@ def read_case(file: Path) -> Case | History:
         case = msgspec.json.decode(content, type=Case)
         check(case.schedule, case.shape)
         settings_of(case).check()
-    except OSError as error:
-        raise UserError(f"--replay {file} cannot be read ({error.strerror}); check the path") from None
     except (msgspec.DecodeError, KeyError, TypeError) as error:
         what = " ".join(str(error).split())
         raise UserError(f"--replay {file} is no case of a campaign ({what}); name a case.json") from None

@@ -27,6 +27,7 @@ CHOICES = {
 }
 OF_THE_JOB = ("replicas", "ranks", "min_replicas", "mode", "checkpoint_every", "buckets", "older", "batch")
 LEAST = {"replicas": 2, "ranks": 1, "min_replicas": 1, "max_states": 1, "buckets": 1}
+LARGEST = 64  # replicas, ranks or buckets, which is far beyond what a search can finish
 HELP = {
     "replicas": "Replicas of the job.",
     "ranks": "Ranks of each replica.",
@@ -148,6 +149,8 @@ def _check(bounds: dict[str, Any]) -> None:
         least = LEAST.get(name, 0)
         if isinstance(value, int) and value < least:
             raise UserError(f"--{name.replace('_', '-')} {value} does not fit; write {least} or more")
+        if name in ("replicas", "ranks", "buckets") and value > LARGEST:
+            raise UserError(f"--{name} {value} cannot be explored; write at most {LARGEST}")
     if bounds["min_replicas"] > bounds["replicas"]:
         raise UserError(
             f"--min-replicas {bounds['min_replicas']} does not fit; write 1 to {bounds['replicas']}"
