@@ -89,7 +89,7 @@ def faulty() -> None:
             onset = 30.0 + 42 * seed  # at different distances from the next comparison
             fault = CorruptGradient(rank=(2 * seed, seed % 2), at=onset, probability=probability)
             run = Run([fault], steps=steps, seed=seed, recompute_every=every)
-            assert all(f"rank {2 * seed}/{seed % 2} differs" in reason for _, reason in run.exits)
+            assert all(f"rank {seed % 2} of replica {2 * seed} differs" in reason for _, reason in run.exits)
             delays += [run.steps_until(time, onset) - 1 for time, _ in run.exits]  # one step was under way
         wrong = f"{probability:.0%} of passes" if probability else "one pass"
         print(f"{wrong} wrong, recompute_every {every}: {len(delays)} of 5 found, after {delays} steps")

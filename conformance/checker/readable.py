@@ -96,7 +96,7 @@ _TEXTS: dict[str, Callable[[Entry], str]] = {
     "grows": lambda e: f"{_who(e)} is told to grow",
     "crash": lambda e: f"{_rank(e)} crashes ({e[5]})",
     "hangs": lambda e: f"{_rank(e)} hangs",
-    "exit": lambda e: f"{_who(e)} exits ({e[4]}), {'to restart' if e[5] else 'for good'}",
+    "exit": lambda e: f"{_who(e)} exits ({e[4]}), {'to restart' if e[5] else 'not to restart'}",
     "fault": lambda e: f"fault {e[2]}",
     "heal": lambda e: f"healed {e[2]}",
     "head": _head,

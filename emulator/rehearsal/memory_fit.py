@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from ..gpu.models import MODELS, allowance_bytes, format_bytes
 from .host_fit import HostFit, host_fit, on_hosts
 from .planning import Caveat
-from .report import Blame, Optimizing, Report, Usage
+from .report import Blame, Optimizing, Report, Usage, rank_name
 from .settings import Rehearsal
 
 LONGEST_RUN_STEPS = 1_000_000  # of a job whose end is not known
@@ -224,7 +224,7 @@ def _caveats(usages: Sequence[Usage], most: Usage, spare_bytes: int) -> Iterator
     if late is None:
         yield Caveat("coverage", most.covered or WHOLE_PROGRAM)
     else:
-        why = f"at rank {late.rank}, perhaps only because the loop was cut short"
+        why = f"at {rank_name(late.rank)}, perhaps only because the loop was cut short"
         yield Caveat("coverage", f"{late.covered}, which ended {why}, with {late.late_error}")
     growth = max(usage.growth_bytes for usage in usages)
     if growth * LONGEST_RUN_STEPS > (spare_bytes if spare_bytes > 0 else most.capacity_bytes):

@@ -233,3 +233,9 @@ def take_reports(folder: Path) -> list[Report]:
     reports = read_reports(folder)
     (folder / FILE).unlink(missing_ok=True)
     return reports
+
+
+def rank_name(rank: str) -> str:
+    """Return a report's ``rank``, which is "1/0" or without replicas "0", in words."""
+    replica, _, position = rank.rpartition("/")
+    return f"rank {position} of replica {replica}" if replica else f"rank {position}"

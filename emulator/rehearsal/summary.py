@@ -35,6 +35,7 @@ from .report import (
     Substitute,
     Unfold,
     Usage,
+    rank_name,
 )
 from .settings import Rehearsal
 
@@ -151,7 +152,7 @@ def memory_figures(reports: Sequence[Report]) -> Iterator[str]:
         most = max(usages, key=lambda usage: usage.peak_bytes)
         peak = format_bytes(most.peak_bytes)
         capacity = format_bytes(most.capacity_bytes)
-        yield f"peak allocated memory: {peak} of {capacity}, at rank {most.rank}"
+        yield f"peak allocated memory: {peak} of {capacity}, at {rank_name(most.rank)}"
         usual_bytes = max(usage.usual_bytes for usage in usages)
         if any(usage.disturbed_steps for usage in usages) and not (most.sharing or most.crashed):
             yield f"peak allocated memory outside faults and recoveries: {format_bytes(usual_bytes)}"
@@ -292,7 +293,7 @@ def _no_room_for_context(rehearsal: Rehearsal, reports: Sequence[Report]) -> Ite
     most = max(limited, key=partial(needed_bytes, rehearsal), default=None)
     if most and needed_bytes(rehearsal, most) > most.capacity_bytes:
         yield (
-            f"rank {most.rank} allocates {format_bytes(most.peak_bytes)}, which leaves less than the "
+            f"{rank_name(most.rank)} allocates {format_bytes(most.peak_bytes)}, which leaves less than the "
             f"{format_bytes(allowance_bytes(most.communicators))} that the CUDA context and NCCL need"
         )
 
@@ -322,7 +323,7 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
         )
     findings = [report for report in reports if isinstance(report, Finding)]
     texts = list(dict.fromkeys(finding.text for finding in findings if finding.rank == findings[0].rank))
-    yield from (f"rank {findings[0].rank}: {text}" for text in texts[:MAX_FINDINGS])
+    yield from (f"{rank_name(findings[0].rank)}: {text}" for text in texts[:MAX_FINDINGS])
     if more := len(findings) - len(texts[:MAX_FINDINGS]):
         yield f"and {more} more findings, {f'in {OUTPUT}' if rehearsal.replicas else 'printed above'}"
     shared = _fullest_shared(rehearsal, reports)
@@ -334,7 +335,7 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
         if error := mock_error(reports):
             yield f"not tested, because of fthsdp's mock GPU and not the program: {error}"
         elif first is not None and not rehearsal.faults:  # with faults, the launcher names the lasting error
-            yield f"rank {first.rank} failed: {first.text}"
+            yield f"{rank_name(first.rank)} failed: {first.text}"
         elif (rehearsal.folder / OUTPUT).exists():
             yield from LAUNCHER_ERROR.findall((rehearsal.folder / OUTPUT).read_text(errors="replace"))[-1:]
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import tempfile
 from collections.abc import Iterator
 from itertools import zip_longest
@@ -120,8 +121,8 @@ def _recorded(folder: RunDir) -> Recorded:
     if recorded.interrupted:
         raise ConfigError(
             f"{folder.path} was interrupted, so there is no whole trace to compare with; "
-            f"run it again with: fthsdp emulate --config {folder.path / SETTINGS} "
-            f"--faults {folder.path / SCHEDULE}"
+            f"run it again with: fthsdp emulate --config {shlex.quote(str(folder.path / SETTINGS))} "
+            f"--faults {shlex.quote(str(folder.path / SCHEDULE))}"
         )
     return recorded
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import shlex
 import shutil
 import sys
 import textwrap
@@ -156,7 +157,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
             passed = status == OK and not (problems or checked.problems)
             write_planning(rehearsal, reports, fit, step, checked.result if passed else None)
             if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
-                settings = write_emulation(rehearsal, sizes)
+                settings = shlex.quote(str(write_emulation(rehearsal, sizes)))
                 details.append(f"to see what these faults cost in time: fthsdp emulate --config {settings}")
             answer += summary.memory_figures(reports) if fit.fits is False else ()
             if status != OK:

@@ -9,6 +9,7 @@ import contextlib
 import os
 import re
 import secrets
+import shlex
 import socket
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -207,7 +208,7 @@ def _refuse_copy(folder: Path, place: Path) -> None:
     if original.exists() and not original.samefile(folder) and checkpoints_of(original) == place:
         raise ConfigError(
             f"{folder} is a copy of {original}, and both would delete each other's checkpoints in {place}: "
-            f"delete one of them, or branch in a new folder with --begin-with {place}"
+            f"delete one of them, or branch in a new folder with --begin-with {shlex.quote(str(place))}"
         )
 
 

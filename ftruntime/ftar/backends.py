@@ -88,7 +88,7 @@ def offer(options: AllReduceOptions, fallbacks: Sequence[str], address: Address)
     return Offer(
         factories,
         options,
-        rank=f"rank {address[0]}/{address[1]} ({device} of {socket.gethostname()})",
+        rank=f"rank {address[1]} of replica {address[0]} ({device} of {socket.gethostname()})",
         gpu="" if device == "cpu" else gpu_uuid(_gpu_index(device)),
         objections={first: objection} if objection else {},
         last_error=_ucx_errors() if first == "ftar" and not objection else str,
@@ -269,7 +269,9 @@ class Platform:
         """Print which network transport this rank's all-reduce uses, and warn if a GPU lacks RDMA."""
         from .transport.nixl_wire import ucx_library
 
-        rank = f"rank {me.replica}/{os.environ.get('RANK', '0')} ({device} of {socket.gethostname()})"
+        rank = (
+            f"rank {os.environ.get('RANK', '0')} of replica {me.replica} ({device} of {socket.gethostname()})"
+        )
         if os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1":
             say(f"{rank}: {ONE_QUEUE}")
         if libfabric.is_chosen():

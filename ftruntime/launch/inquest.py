@@ -33,7 +33,7 @@ from .rules.supervisor import Ended, LifeEnd
 
 Statuses = Mapping[Position, int]  # of the ranks that have failed by themselves
 SILENT_SIGNALS = (-signal.SIGKILL, -signal.SIGSEGV, -signal.SIGBUS, -signal.SIGTERM)
-LAST_WORDS = re.compile(r"^rank \d+/\d+ of .* ends: |^replica \d+ ends after ")
+LAST_WORDS = re.compile(r"^rank \d+ of replica \d+.* ends: |^replica \d+ ends after ")
 
 
 class Inquest:

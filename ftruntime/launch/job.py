@@ -469,7 +469,7 @@ class LaunchedJob:
             )
         except OSError as error:
             raise listen_error(at, error) from None
-        inform(f"run on each host: fthsdp node {at} --job {self._options.job} -- SCRIPT")
+        inform(f"run on each host: fthsdp node {at} --job {shlex.quote(self._options.job)} -- SCRIPT")
         return pool
 
     def _adopt(self, replica: Replica, life: int, ranks: dict[Position, Process]) -> bool:

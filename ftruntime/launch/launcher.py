@@ -803,7 +803,8 @@ class Launcher:
                     replica.status.life.idle_looks
                     and (position := min(replica.running, default=None)) is not None
                 ):
-                    say(f"rank {number}/{position} (process {self.pid(number, position)}) does not exit")
+                    pid = self.pid(number, position)
+                    say(f"rank {position} of replica {number} (process {pid}) does not exit")
                 self._end_overdue(replica, end)
             elif works and (stall := supervisor.stall(number)):
                 say(f"replica {number} {stall}; it is not ended, because its processes still work")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import shlex
 from pathlib import Path
 from typing import Final
 
@@ -88,5 +89,5 @@ def check_refusal(loss: Loss, checkpoints: Path, has_own_store: bool) -> str:
     store = "" if has_own_store else ", and without --store"
     return (
         f"{_REASONS[loss]}; to check its further steps, launch it in a new --folder with --history "
-        f"--begin-with {checkpoints}{store}"
+        f"--begin-with {shlex.quote(str(checkpoints))}{store}"
     )

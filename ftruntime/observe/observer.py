@@ -266,7 +266,9 @@ class Observer:
             self._failed("round-failed", record.accuses[0], self._given_up, record.round)
         else:
             for accused in record.accuses:
-                self._absences.causes.setdefault(accused, f"its all-reduce with {record.member} has failed")
+                self._absences.causes.setdefault(
+                    accused, f"its all-reduce with replica {record.member.replica} has failed"
+                )
             self._emit("accused", by=record.member.replica, accused=list(record.accuses))
 
     def _lease(self, member: MemberId, live: bool) -> None:

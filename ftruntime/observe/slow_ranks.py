@@ -76,8 +76,8 @@ def slow_ranks(ranked: tuple[Workload, ...], least_s: float) -> tuple[Workload, 
 
 def describe_slow(slow: tuple[Workload, ...]) -> str:
     first, *others = slow
-    line = f"straggler: rank 0/{first.position} on host {first.host} works for {first.share:.0%} of each step"
+    line = f"straggler: rank {first.position} on host {first.host} works for {first.share:.0%} of each step"
     line += f" while the others wait, most often in {first.place}"
     if others:
-        line += "; also rank " + ", ".join(f"0/{one.position} on {one.host}" for one in others[:NAMED])
+        line += "; also rank " + ", ".join(f"{one.position} on {one.host}" for one in others[:NAMED])
     return line

@@ -331,7 +331,7 @@ class Comparison:
         return self.reason.split(" at step ")[0]
 
     def _rank(self, member: MemberId) -> str:
-        return f"rank {member.replica}/{self._position}"
+        return f"rank {self._position} of replica {member.replica}"
 
     def _parts(self, one: bytes, other: bytes) -> str:
         """Name the parts of the state, and the gradients, in which two ranks' checksums differ."""

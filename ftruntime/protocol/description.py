@@ -78,7 +78,9 @@ class Program(msgspec.Struct, frozen=True):
         own = digested(self.arguments).split()
         theirs = digested(of_job.arguments).split()
         if own != theirs:
-            found.append(f"the arguments have {_unshared(own, theirs)} for {_unshared(theirs, own)}")
+            now, before = _unshared(own, theirs), _unshared(theirs, own)
+            change = f"have {now} in place of {before}" if now and before else f"also have {now}"
+            found.append(f"the arguments {change}" if now else f"the arguments lack {before}")
         return found
 
     def upgrades(self, of_job: Program) -> list[str]:
@@ -177,7 +179,7 @@ def _unshared(words: list[str], others: list[str]) -> str:
     first = next((at for at, (one, other) in pairs if one != other), min(len(words), len(others)))
     if first and words[first - 1].startswith("-"):
         first -= 1
-    return repr(_shown(" ".join(words[first:])))
+    return repr(_shown(" ".join(words[first:]))) if words[first:] else ""
 
 
 def packed(settings: object) -> bytes:

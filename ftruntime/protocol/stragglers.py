@@ -101,11 +101,11 @@ class Stragglers:
         """Return two texts: what is slow in ``replica``, and by how much. They are empty if nothing is."""
         if replica in self.slowdowns:
             position = self.slow_position(replica)
-            who = f"replica {replica}" if position is None else f"rank {replica}/{position}"
+            who = f"replica {replica}" if position is None else f"rank {position} of replica {replica}"
             return who, f"computes {self.slowdowns[replica]:.2f} times as long as the median replica"
         if self._has_slow_link(replica):
             link = self._timings[replica].link
-            ends = f"rank {replica}/{link.position} to rank {link.to}/{link.position}"
+            ends = f"rank {link.position} of replica {replica} to rank {link.position} of replica {link.to}"
             return f"the link from {ends}", f"takes {link.seconds:.1f} s for the last chunks of a step"
         return "", ""
 

@@ -133,7 +133,7 @@ class Voter(Shard):
         if share is None:
             return
         if spoilt:
-            rank, step = f"rank {self.me.replica}/{self.position}", share.plan.base.step
+            rank, step = f"rank {self.position} of replica {self.me.replica}", share.plan.base.step
             self._tell(
                 m.Remark(round, "not-finite", f"the gradient of {rank} is not finite at step {step}"), out
             )

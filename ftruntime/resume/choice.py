@@ -6,6 +6,7 @@ A launcher's job is known by its folder, and its ranks ask the table once they k
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -348,7 +349,7 @@ def _named(start: Start, jobs: Sequence[StoredJob], retrained: StoredJob | None)
 
 def cannot_tell(why: str, candidates: Sequence[StoredJob]) -> Choice:
     """Return the refusal of a start without a launcher, which may be of any of ``candidates``."""
-    first, *others = (newest([job]) for job in candidates)
+    first, *others = (shlex.quote(newest([job])) for job in candidates)
     more = f" (or {', '.join(others)})" if others else ""
     message = (
         f"this start may or may not be the job of {first}, since {why}: to continue that, set "
@@ -420,7 +421,9 @@ def _launched(start: Start, jobs: Sequence[StoredJob]) -> Choice:
         if is_orphan and newest(jobs):
             return _refusal(f"the job of {home.folder}, which is gone, had another command", [jobs], remedy)
     last = newest(_launched_as(home, jobs))
-    way = f"; to continue that one instead, empty the folder and add --begin-with {last}" if last else ""
+    way = (
+        last and f"; to continue that one instead, empty the folder and add --begin-with {shlex.quote(last)}"
+    )
     shared = f"{here.place} is also used by the job in {home.folder} on {home.host}"
     return Choice(Action.BEGIN, message=f"{shared}, and this is another job{way}")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
@@ -73,7 +74,7 @@ def first_checkpoint(
         began = f"with {first}" if first else f"without {given}"
         raise ConfigError(
             f"{folder} has a job already, which began {began}: give another --folder, or leave "
-            f"--begin-with out and run `fthsdp tell {folder} go-back STEP`"
+            f"--begin-with out and run `fthsdp tell {shlex.quote(str(folder))} go-back STEP`"
         )
     # If the ranks could not read the job's own checkpoint, the operator may have removed it since.
     chooses_again = not has_begun and checkpoints.resolve() in location(first).parents

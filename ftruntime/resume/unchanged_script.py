@@ -105,7 +105,7 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
     differs = f"this launch differs from the earlier one in {folder} in {some(list(found))}"
     if rule(case) is Action.REFUSE:
         by_hand = f"give another --folder, and add `{resumes}` to the script's arguments"
-        way = by_hand if has_finished and not is_longer else f"add --folder {folder}"
+        way = by_hand if has_finished and not is_longer else f"add --folder {shlex.quote(str(folder))}"
         raise ConfigError(
             f"{differs}, whose checkpoint it would get: to continue from that, {way}; to begin anew, give "
             "another --folder"

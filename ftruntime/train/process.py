@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import atexit
+import shlex
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -381,9 +382,8 @@ class RankProcess:
             step = max(step, driver.device.state.step)
         if self._script.standalone is None or step == self.config.origin.step:
             return f"; it then continues from step {step}"
-        return (
-            f"; to continue from step {step}, set FTHSDP_BEGIN_WITH to the checkpoint {folder}/step-{step}-*"
-        )
+        checkpoint = f"{shlex.quote(str(folder))}/step-{step}-*"
+        return f"; to continue from step {step}, set FTHSDP_BEGIN_WITH to the checkpoint {checkpoint}"
 
     def keep_last_checkpoint(self) -> None:
         """Exempt the checkpoint of the present state from rotation, since the script has finished with it."""

@@ -56,7 +56,7 @@ def test_a_replica_trains_on_through_a_kill_and_a_hang_of_the_other(stand_in, tm
         assert facts.count("module loaded") == 1, "a second one would wait for the running kernel"
         assert not re.search("loading waited|is blocked with", "\n".join(facts))
         assert "flush with scope 100" in facts and "CUDA IPC" not in output
-        assert re.search(r"WARNING .* rank 0/0 \(cuda:0 of .*through host memory", output)
+        assert re.search(r"WARNING .* rank 0 of replica 0 \(cuda:0 of .*through host memory", output)
 
 
 @pytest.mark.real_time

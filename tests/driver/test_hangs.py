@@ -50,4 +50,4 @@ def test_a_rank_that_is_slow_in_every_step_of_a_lone_replica_is_named_with_its_l
         job.fthsdp("launch", "--replicas=1", "--ranks=2", "--", "slow.py")
         job.until_printed("straggler")
     line = next(line for line in job.output.splitlines() if "straggler" in line)
-    assert "straggler: rank 0/1 on host " in line and "most often in dawdle (slow.py:8)" in line
+    assert "straggler: rank 1 on host " in line and "most often in dawdle (slow.py:8)" in line

@@ -208,7 +208,7 @@ def test_a_dry_run_names_and_blames_ranks_and_not_their_processes(site, monkeypa
     site.fail("a", FailureRecord(0, COMPUTES_DIFFERENTLY, "it is not admitted", culprits=(226,)))
     site.expect("aaee", "ccdd")
     said = capsys.readouterr().err
-    assert "host b, which ran rank 0/226 " in said and "from rank 130" in said
+    assert "host b, which ran rank 226 of replica 0 " in said and "from rank 130" in said
     assert site.launcher.reason(0).startswith("rank 3 was ended by SIGKILL")
 
 

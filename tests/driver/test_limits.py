@@ -101,7 +101,7 @@ def test_a_rank_that_cannot_join_gives_up(monkeypatch, capfd):
 @pytest.mark.real_time
 def test_a_long_wait_is_reported_in_status_log_and_standard_error(store, monkeypatch, tmp_path, capfd):
     monkeypatch.setattr(preflight, "LEAVING_S", 0.0)
-    log, cause = tmp_path / "log", "cannot join yet, not started: rank 1/1"
+    log, cause = tmp_path / "log", "cannot join yet, not started: rank 1 of replica 1"
     with leader(monkeypatch, store, replica=1, observe=Observe(log=str(log), publish_s=0.01)):
         turn_until(Loop(), lambda: look(Connect(str(store), "job", TOKEN))["waits"] == [f"replica 1 {cause}"])
         with pytest.raises(ConfigError, match=r"runs already \(replica 1 at 127.0.0.1:"):

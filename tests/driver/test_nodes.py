@@ -313,7 +313,7 @@ def test_bad_input_gives_a_one_line_error(arguments, message):
 
 
 @pytest.mark.parametrize("status", [75, -15, -9])
-@pytest.mark.parametrize("line", ["UserWarning: old", "OSError: retried", "rank 0/0 of restart 0 ends: why"])
+@pytest.mark.parametrize("line", ["UserWarning: old", "OSError: retried", "rank 0 of replica 0 ends: why"])
 def test_the_reason_for_a_restart_after_a_drain_quotes_no_earlier_warning(status, line):
     hosts = SimpleNamespace(node_of=lambda *rank: "a", is_reclaimed=lambda _: True, given_up=lambda _: [])
     inquest = Inquest(hosts, None, lambda *rank: line, lambda *rank: None, lambda *rank: None)

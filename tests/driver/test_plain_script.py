@@ -469,7 +469,7 @@ def test_the_rank_that_hangs_is_named_and_a_spare_replaces_its_host(tmp_path):
     with on_hosts(tmp_path, "hangs", 3, FTHSDP_HANG_SECONDS="5") as (job, processes):
         assert [job.exit_status(process) for process in processes] == [0, 0, 0], job.output
     assert "it waits for rank 1: it is in stuck (plain_rank.py" in job.output
-    assert "which ran rank 0/1 (hang)" in job.output
+    assert "which ran rank 1 of replica 0 (hang)" in job.output
     hosts = [
         line.partition(" runs ")[0].split()[-1] for line in job.output.splitlines() if "from rank 1" in line
     ]

@@ -27,7 +27,7 @@ def test_a_rank_with_wrong_gradients_exits_before_a_commit_and_rejoins(cluster):
     cluster.until(lambda: said.exists() and "silent corruption" in said.read_text())
     (cluster.folder / "miscompute-1-0").unlink()
     cluster.everyone(4)
-    assert "rank 1/0 differs in the recomputed gradient of bucket 0" in said.read_text()
+    assert "rank 0 of replica 1 differs in the recomputed gradient of bucket 0" in said.read_text()
     assert [cluster.launcher.life(r) for r in range(3)] == [0, 1, 0]
     cluster.fault("faulty_gpu", 2, 0)
     (cluster.folder / "miscompute_once-2-0").touch()

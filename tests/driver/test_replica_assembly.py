@@ -100,9 +100,9 @@ def test_ranks_wait_without_a_connection_to_the_store_and_the_leader_begins_last
     for position in range(2, 30):
         start.add(position)
     start.until_all_have_left_the_store()
-    assert start.ranks[4].problem() == "cannot join yet, not started: rank 0/1"
+    assert start.ranks[4].problem() == "cannot join yet, not started: rank 1 of replica 0"
     start.add(0)
-    start.until(lambda: start.ranks[0].problem() == "cannot join yet, not started: rank 0/1")
+    start.until(lambda: start.ranks[0].problem() == "cannot join yet, not started: rank 1 of replica 0")
     start.add(1)
     start.until(lambda: 0 in start.begun)
     assert sorted(start.begun) == list(range(30)) and start.begun[-1] == 0

@@ -24,8 +24,8 @@ def test_a_replica_with_a_flipped_bit_is_named_and_returns_with_the_others_state
     cluster.everyone(4)
     assert [cluster.launcher.life(r) for r in range(3)] == [0, 1, 0], "nobody else has left"
     said = (cluster.folder / "1-1-0.err").read_text()
-    assert "rank 1/1 differs in parameters at step" in said
-    assert "from 2 of 3 replicas; it is to be started anew" in said
+    assert "rank 1 of replica 1 differs in parameters at step" in said
+    assert "from 2 of 3 replicas; it asks to be restarted" in said
     result, log = cluster.verdict()
     assert result.ok, result.failures
     assert result.corruptions_seen

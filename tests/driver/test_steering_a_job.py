@@ -68,6 +68,14 @@ def test_a_job_that_is_not_running_takes_skip_and_go_back(idle):
     assert [path.parent.name for path in checkpoints.glob(f"*/{WITHDRAWN}")] == ["step-30-l"]
 
 
+def test_a_shell_reads_the_printed_command_whatever_the_folder_is_called(idle, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("odd") / "Ann's $HOME run"
+    folder.symlink_to(idle[0])
+    printed = told(folder, "skip", 33, 34).output.partition("to undo that: ")[2]
+    words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {printed}"], text=True).splitlines()
+    assert words == ["fthsdp", "tell", str(folder), "go-back", "30"]
+
+
 def test_steps_that_the_job_has_given_up_can_still_be_skipped(idle):
     assert told(idle[0], "skip", 35, 36).exit_code == 0
     assert head_of(idle[0]).steering.skips == (SampleRange(1, 35, 2),)

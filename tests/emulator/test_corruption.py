@@ -157,7 +157,7 @@ def test_comparing_states_identifies_the_corrupt_replica(fidelity: str) -> None:
     ran = run([v.CorruptParameter(rank=(1, 1), at=50.0)], fidelity=fidelity, **COMPARED)
     assert ran.result.ok, ran.result.failures
     left = [entry for entry in ran.of("exit") if entry[2] == 1]
-    assert len(left) == 1 and "rank 1/1 differs in the state at step" in left[0][4]
+    assert len(left) == 1 and "rank 1 of replica 1 differs in the state at step" in left[0][4]
     assert len(ran.of("exit")) == 1, "nobody else has left"
     states = {process.device.digest() for (_, p), process in ran.emulation.processes.items() if p == 1}
     assert len(states) == 1, "it has installed what the others have"
@@ -187,7 +187,7 @@ def test_a_step_is_retried_without_the_one_replica_whose_gradient_is_not_finite(
         len(trained) - trained.count([0, 1, 2])
     )
     assert [0, 2] in trained and trained[-1] == [0, 1, 2]
-    assert any("rank 1/1 is not finite" in note[4] for note in ran.notes if note[2] == "sealing")
+    assert any("rank 1 of replica 1 is not finite" in note[4] for note in ran.notes if note[2] == "sealing")
 
 
 def test_a_job_stops_without_restart_after_too_many_skipped_updates() -> None:

@@ -28,7 +28,9 @@ def test_a_faulty_gpu_exits_before_its_wrong_gradient_is_committed(fidelity):
     job = {"batch": "constant", "restart_seconds": 30.0, "overrides": {"compare_every": 1}}
     ran = run(FAULTY, recompute_every=1, fidelity=fidelity, **job)
     (exit,) = ran.of("exit")
-    assert "silent corruption: rank 1/1 differs in the recomputed gradient of bucket 0 at" in exit[4]
+    assert (
+        "silent corruption: rank 1 of replica 1 differs in the recomputed gradient of bucket 0 at" in exit[4]
+    )
     assert ran.result.failures == [] and tainted_steps(ran) == []
     assert [1, 2] in ran.plans[-1]["contributors"]
 

@@ -30,14 +30,14 @@ def failed_rounds(ran):
 
 def test_a_slow_rank_is_named_and_gets_fewer_microbatches_until_it_recovers():
     ran = slowed(1.5, duration=400.0, batch="constant", steps=45)
-    assert named(ran) == ["straggler: rank 1/1 computes 1.50 times as long as the median replica"]
+    assert named(ran) == ["straggler: rank 1 of replica 1 computes 1.50 times as long as the median replica"]
     assert [9, 6, 9] in map(shares, ran.plans) and shares(ran.plans[-1]) == [8, 8, 8]
     assert named(ran, "keeps-pace") and not failed_rounds(ran)
 
 
 def test_a_straggler_that_misses_the_timeouts_fails_two_rounds_and_is_then_waited_for():
     ran = slowed(4.0, stragglers="name")
-    assert failed_rounds(ran) == 2 and "rank 1/1" in named(ran)[-1]
+    assert failed_rounds(ran) == 2 and "rank 1 of replica 1" in named(ran)[-1]
     assert all(shares(plan) == [8, 8, 8] for plan in ran.plans[-5:])
 
 
@@ -52,7 +52,7 @@ def test_a_straggler_that_slows_the_job_is_excluded_until_a_trial_shows_it_recov
 def test_a_straggler_that_slows_the_job_can_exit_for_a_spare():
     ran = slowed(2.0, stragglers="replace", restart_seconds=40.0)
     (exit,) = ran.of("exit")
-    assert exit[2] == 1 and "straggler: rank 1/1" in exit[4] and not failed_rounds(ran)
+    assert exit[2] == 1 and "straggler: rank 1 of replica 1" in exit[4] and not failed_rounds(ran)
     assert [1, 2] in ran.plans[-1]["contributors"]
 
 
@@ -69,7 +69,7 @@ def test_no_straggler_is_named_when_all_replicas_slow_down():
 def test_both_ends_of_a_slow_link_are_named():
     ran = slowed(20000.0, part="link", replicas=5, bucket_mib=8)
     assert [text.split(" takes")[0] for text in named(ran)] == [
-        "straggler: the link from rank 1/1 to rank 2/1"
+        "straggler: the link from rank 1 of replica 1 to rank 1 of replica 2"
     ]
 
 

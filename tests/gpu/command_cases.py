@@ -665,7 +665,8 @@ def case_planted_mistakes_are_found():
     for mistake, pattern in {
         "memory": r"failed: OutOfMemoryError: CUDA out of memory.*Rank 0, GPU 0, at \S+rehearse.py:\d+",
         "mesh": r"failed: ConfigError: .*(mesh|ranks)",
-        "event": r"problem: rank 0/0: race: .*rehearse.py:\d+ .* copy_ at \S+rehearse.py:\d+ on stream",
+        "event": r"problem: rank 0 of replica 0: race: .*rehearse.py:\d+ .* "
+        r"copy_ at \S+rehearse.py:\d+ on stream",
         "timeout": r"failed: ConfigError: timeouts.round is 0.5 s, and a step needs 0.857 s",
     }.items():
         rehearse(f"--replicas 1 --fold -- {EXAMPLE} --steps 1 --mistake {mistake}", 1, pattern)

@@ -38,7 +38,7 @@ def test_a_line_has_the_time_the_level_the_replica_and_the_rank(logger, capsys):
 
 @pytest.mark.parametrize("origin", ["replica 3 rank 7", "rank 3/7"], ids=["this release", "release 0.10"])
 def test_the_launcher_finds_why_a_rank_ends_behind_the_prefix_of_its_release(origin, tmp_path):
-    reason = "rank 3/7 of job ends: the disk is full"
+    reason = "rank 7 of replica 3 ends: the disk is full"
     errors = ErrorOutput(Loop(), tmp_path)
     with errors.file("rank", 0) as file:
         file.write(f"2027-01-04 05:01:00.000 ERROR [fthsdp {origin}] {reason}\nlater words\n".encode())

@@ -43,11 +43,11 @@ def test_a_rank_votes_yes_when_the_checksums_of_all_peers_match():
 def test_a_rank_that_differs_from_the_majority_is_named_before_all_checksums_arrive():
     comparison, _, _ = compared(GOOD, GOOD, BAD)
     assert (comparison.verdict, comparison.accused) == (Verdict.PEER, (life(3),))
-    assert comparison.reason == "rank 3/1 differs in bias at step 4 from 3 of 4 replicas"
+    assert comparison.reason == "rank 1 of replica 3 differs in bias at step 4 from 3 of 4 replicas"
     comparison, _, _ = compared(GOOD, GOOD, None, own=BAD)
     assert comparison.verdict is Verdict.OPEN, "two of four are not most"
     comparison, _, _ = compared(GOOD, GOOD, own=BAD)
-    assert comparison.verdict is Verdict.SELF and comparison.reason.startswith("rank 0/1 ")
+    assert comparison.verdict is Verdict.SELF and comparison.reason.startswith("rank 1 of replica 0 ")
 
 
 def test_the_checksum_timer_is_set_once_a_round_after_the_own_checksum_is_ready():
@@ -75,9 +75,11 @@ def test_losing_a_silent_peer_does_not_hide_the_own_corruption():
 def test_compare_every_checks_early_steps_and_stops_a_job_without_a_majority():
     comparison, plan, _ = compared(BAD, every=100)
     assert comparison.verdict is Verdict.SPLIT and comparison.blocks_yes(plan)
-    assert comparison.reason.startswith("rank 0/1 and rank 1/1 differ in bias at step 4")
+    assert comparison.reason.startswith(
+        "rank 1 of replica 0 and rank 1 of replica 1 differ in bias at step 4"
+    )
     comparison, _, _ = compared(GOOD, BAD, every=100)
-    assert comparison.reason == "rank 2/1 differs in bias at step 4 from 2 of 3 replicas"
+    assert comparison.reason == "rank 1 of replica 2 differs in bias at step 4 from 2 of 3 replicas"
     assert not compared(BAD, step=5, every=100)[2]
 
 

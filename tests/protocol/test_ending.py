@@ -65,7 +65,7 @@ def test_the_commit_of_the_last_step_is_final():
     assert isinstance(result, Next) and result.head.finished
     plan = result.head.plan
     assert (plan.kind, plan.base.step, plan.contributors) == (Kind.CATCH_UP, LAST, ())
-    assert plan.reason == "step 3 is the last; held by 0.1, 1.1, 2.1"
+    assert plan.reason == "step 3 is the last; its state is in replicas 0, 1, 2"
 
 
 def test_a_replica_that_registers_after_the_last_commit_fetches_the_last_state():

@@ -81,7 +81,7 @@ def test_a_yes_from_all_ranks_requests_the_commit():
     [
         (lambda c: c.no(ROUND), "reset"),
         (lambda c: c.timer("round", ROUND), "the round has not ended in time"),
-        (lambda c: c.hear(no(CONFIG, life(1), 2, ROUND)), "1.1 said no"),
+        (lambda c: c.hear(no(CONFIG, life(1), 2, ROUND)), "replica 1 has voted against the step"),
     ],
 )
 def test_a_failure_report_seals_the_round_at_every_rank(event, reason):

@@ -371,7 +371,7 @@ def test_in_tap_mode_the_ring_has_only_the_contributors():
     [
         (0, [], "3 of 5 replicas hold step 6"),
         (2, [], "3 of 5 replicas hold step 6, try 3"),
-        (1, [behind(3), behind(4)], "3 of 5 replicas hold step 6, try 2, catching up: 3.1, 4.1"),
+        (1, [behind(3), behind(4)], "3 of 5 replicas hold step 6, try 2, catching up: replicas 3, 4"),
     ],
 )
 def test_a_plan_explains_its_members_in_its_reason(closes, records, reason):
@@ -379,12 +379,15 @@ def test_a_plan_explains_its_members_in_its_reason(closes, records, reason):
     assert planned((0, 1, 2), records, head=head).reason == reason
 
 
+TOO_FEW = "step 6 waits for enough replicas (min_replicas is 4); its state is in"
+
+
 @pytest.mark.parametrize(
     ("holders", "checkpoints", "reason"),
     [
-        ((0, 1), (), "step 6 needs 4 replicas; held by 0.1, 1.1"),
-        ((), (stored(CONFIG, STEP),), "step 6 needs 4 replicas; held by step-6"),
-        ((), (), "step 6 needs 4 replicas; held by nobody"),
+        ((0, 1), (), f"{TOO_FEW} replicas 0, 1"),
+        ((), (stored(CONFIG, STEP),), f"{TOO_FEW} the checkpoint step-6"),
+        ((), (), f"{TOO_FEW} no replica or checkpoint"),
     ],
 )
 def test_a_catch_up_plan_explains_why_no_replica_trains(holders, checkpoints, reason):

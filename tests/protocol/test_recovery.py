@@ -183,7 +183,7 @@ def test_one_replica_restores_the_checkpoint_after_all_were_lost():
     new = recovered(promise(life(0), 0), promise(life(1), 0), head=head)
     assert new.plan.kind is Kind.CATCH_UP and new.plan.restore == "step-3"
     assert [(c.fetch, c.donors) for c in new.plan.catchers] == [(target(CONFIG, 3), ()), (None, ())]
-    assert "held by step-3" in new.plan.reason
+    assert "in the checkpoint step-3" in new.plan.reason
 
 
 def test_an_old_checkpoint_is_still_a_rollback_target():

@@ -59,8 +59,10 @@ def test_reports_mask_whole_values_and_keep_harmless_ones():
 
 def test_an_edit_names_its_option_and_shows_only_numbers():
     assert program("--lr 3e-4").edits(program("--lr 0.1")) == [
-        "the arguments have '--lr 3e-4' for '--lr 0.1'"
+        "the arguments have '--lr 3e-4' in place of '--lr 0.1'"
     ]
+    assert program("a --lr 1").edits(program("a")) == ["the arguments also have '--lr 1'"]
+    assert program("a").edits(program("a --lr 1")) == ["the arguments lack '--lr 1'"]
     (edit,) = program("--model small").edits(Program(arguments=f"--model {SECRET}"))
     assert "--model" in edit and SECRET not in edit
 

@@ -67,7 +67,11 @@ def test_rounding_and_a_scripts_own_noise_are_no_objection(own, of_job):
         ({"off": None}, {}, "not both finite"),
         ({"data": {"sample 5": "b"}}, {}, "sample 5 has other content"),
         ({"data": {"sample 5": "b"}, "own_data": True}, {}, "sample 5 has other content"),
-        ({"arguments": "--lr 2"}, {"noise": 0.5, "arguments": "--lr 1"}, "have '--lr 2' for '--lr 1'"),
+        (
+            {"arguments": "--lr 2"},
+            {"noise": 0.5, "arguments": "--lr 1"},
+            "have '--lr 2' in place of '--lr 1'",
+        ),
     ],
 )
 def test_an_objection_names_what_differs(own, of_job, words):

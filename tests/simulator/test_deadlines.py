@@ -22,7 +22,7 @@ def first_exit_s(outcome):
 
 @pytest.mark.parametrize(
     ("replicas", "line", "limit_s"),
-    [(2, "launcher.* no rank has advanced", 60), (1, "rank 0/0 .*ends: .*a rank d", 1170)],
+    [(2, "launcher.* no rank has advanced", 60), (1, "rank 0 of replica 0 .*ends: .*a rank d", 1170)],
 )
 def test_a_cut_within_a_replica_is_left_to_its_leader_only_if_steps_would_be_lost(replicas, line, limit_s):
     with closing(CutHosts()) as simulator:

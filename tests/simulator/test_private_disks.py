@@ -21,7 +21,11 @@ def test_an_error_reaches_the_launcher_and_its_host_is_blamed(simulator):
     error = fault("out_of_memory", rank=[1, 1])
     outcome = check(simulator, in_cloud(error, ranks=2, hosts=2, spares=1, settings={"min_replicas": 2}))
     assert len(times_of(outcome, "is not shared with the launcher")) == 5
-    for line in ("min_replicas is 2", r"in backoff, .*\(injected\)", "attributed to host .* rank 1/1"):
+    for line in (
+        "min_replicas is 2",
+        r"in backoff, .*\(injected\)",
+        "attributed to host .* rank 1 of replica 1",
+    ):
         assert times_of(outcome, f"launcher .*{line}"), line
 
 

@@ -41,7 +41,7 @@ def test_the_only_replica_is_restarted_within_90_s_and_saves_unless_it_is_frozen
     outcome = check(simulator, job(stuck(kind, [0, position]), **shape))
     assert restart_s(outcome) < 90
     assert bool(times_of(outcome, ROLLBACK)) == (kind == "freeze")
-    assert times_of(outcome, f"attributed to host .* rank 0/{position} ")
+    assert times_of(outcome, f"attributed to host .* rank {position} of replica 0 ")
 
 
 @pytest.mark.parametrize("settings", [{}, ZEROS], ids=["tap", "zeros"])

@@ -40,7 +40,7 @@ def output(folder):
 def test_in_bfloat16_a_host_that_is_off_in_one_layer_is_refused_and_noise_in_the_last_bits_is_not(forked):
     text = output(forked / "faulty_hosts")
     refusals = re.findall(
-        r"\] rank 1/0 .* is not admitted: .*apart in (\S+) from .*its host computes wrongly", text
+        r"\] rank 0 of replica 1 .* is not admitted: .*apart in (\S+) from .*its host computes wrongly", text
     )
     assert refusals == ["2.weight"] * 3, text
     assert set(re.findall(r"life (\d) trains", text)) == {"1", "4"}

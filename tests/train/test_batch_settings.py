@@ -27,7 +27,7 @@ def test_a_slow_rank_gets_less_work_and_the_model_equals_an_undisturbed_jobs(tmp
         [sys.executable, "-m", "tests.train.slow_rank", tmp_path], cwd=ROOT, check=True, timeout=400
     )
     output = (tmp_path / "slow" / "output").read_text()
-    assert "straggler: rank 1/1 computes" in output
+    assert "straggler: rank 1 of replica 1 computes" in output
     assert "corruption" not in output, "recomputed gradients agree, dropout included"
     assert "corruption" not in (tmp_path / "even" / "output").read_text(), "and so do duplicated ones"
     (_, expected), (microbatches, params) = (

@@ -75,7 +75,7 @@ class EventJournal:
         try:
             self._log([kind, self._log.now(), *fields])
         except OSError as error:
-            say(f"the journal of rank {self._who()[0]}/{self._position} ends: {error}")
+            say(f"the journal of this rank ends: {error}")
             self._end()
         self._entries += 1
         if self._entries % _LOOK_ENTRIES == 0:

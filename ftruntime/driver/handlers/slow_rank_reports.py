@@ -63,6 +63,6 @@ class SlowRankReports:
             if slow:
                 self._note(Note("slow", 0, describe_slow(slow)))
             else:
-                self._note(Note("keeps-pace", 0, f"rank 0/{self._named[0]} is no straggler any more"))
+                self._note(Note("keeps-pace", 0, f"rank {self._named[0]} is no straggler any more"))
             self._named = positions
         self._candidates = positions

@@ -210,7 +210,7 @@ class StoreRequests:
 
     def _ranks(self, positions: list[Position]) -> str:
         more = f" and {len(positions) - NAMED} more" if len(positions) > NAMED else ""
-        return "rank " + ", ".join(f"{self._replica}/{position}" for position in positions[:NAMED]) + more
+        return f"rank {', '.join(map(str, positions[:NAMED]))}{more} of replica {self._replica}"
 
     def _publish(self) -> None:
         """Publish this replica's status if it has changed."""

@@ -220,7 +220,7 @@ class WaitReports:
             self.record_hang("")
         if self.shows_stack() and (busy := self._watchdog.busy()) is not None:
             then = "its replica is restarted as soon as that loses no step"
-            say(f"rank {settings.replica}/{settings.position} seems to hang: {busy}; {then}")
+            say(f"rank {settings.position} of replica {settings.replica} seems to hang: {busy}; {then}")
             echo(self._watchdog.stack().rstrip())
 
     def record_hang(self, reason: str, limit: Limit | None = None) -> str:

@@ -362,8 +362,8 @@ class NodePool:
                 continue
             host = self._hosts[part.node]
             say(
-                f"the failure is attributed to host {host}, which ran rank {replica}/{rank_of(position)} "
-                f"({charge.cause})"
+                f"the failure is attributed to host {host}, which ran rank {rank_of(position)} "
+                f"of replica {replica} ({charge.cause})"
             )
             if charge.cause in ("crash", "hang"):
                 withdrawals[part.node] = functools.partial(self._withdraw, host, self._records[host].suspect)

@@ -170,8 +170,8 @@ class Operator:
                 print(f"the model has trained on them, and the job has no checkpoint before step {first}")
                 return
         if head.end.step not in clean and (clean or len(head.chain) > 1):
-            where = self._folder or self._at.store
-            command = f"fthsdp tell {where} go-back {max(clean, default=0)}"
+            where = [str(self._folder)] if self._folder else [self._at.store, "--job", self._at.job]
+            command = f"fthsdp tell {shlex.join(where)} go-back {max(clean, default=0)}"
             print(f"the model has trained on them; to undo that: {command}")
 
     def _samples(self, journals: Path, head: Head, first: Step, last: Step) -> list[SampleRange]:

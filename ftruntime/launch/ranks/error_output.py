@@ -30,7 +30,7 @@ TAIL_CHARACTERS: Final = 16 << 10  # searched for the last error
 # The end of a traceback, or the message of a rank that exits by itself. It may follow a progress bar.
 ERROR_LINE: Final = re.compile(
     r"(?:.*(?:it/s|s/it)\])?"
-    r"(?:\[rank\d+\]: )?([\w.]*(Error|Exception|Exit|Interrupt)(: .*)?|rank \d+/\d+ of .* ends: .*)$"
+    r"(?:\[rank\d+\]: )?([\w.]*(Error|Exception|Exit|Interrupt)(: .*)?|rank \d+ of replica \d+.* ends: .*)$"
 )
 # An uncaught C++ exception, as of NCCL's watchdog. Its stack trace follows it.
 CPP_ERROR: Final = re.compile(r"what\(\): +(?:.* terminated with exception: )?(.+)")

@@ -138,4 +138,5 @@ def describe_exit(status: int) -> str:
     if status < 0:
         names = {known.value: known.name for known in signal.Signals}  # most real-time signals have none
         return f"was ended by {names.get(-status, f'signal {-status}')}"
-    return {AGAIN: "left to be started anew", FOR_GOOD: "left for good"}.get(status, f"exited with {status}")
+    words = {AGAIN: "exited and asked to be restarted", FOR_GOOD: "exited and asked not to be restarted"}
+    return words.get(status, f"exited with {status}")

@@ -80,20 +80,18 @@ class GpuLoss:
         """Record that the GPU of this rank is lost."""
         if not (gpu := self._gpus.gpu(replica, position)):
             return
-        path = self._files / gpu
+        path, rank = self._files / gpu, f"rank {position} of replica {replica}"
 
         def write() -> None:
             self._files.mkdir(exist_ok=True)
-            path.write_text(f"rank {replica}/{position} {reason}\n")
+            path.write_text(f"{rank} {reason}\n")
 
         try:
             RUN_FOLDER.unless_stalled(write)
         except OSError as error:
-            say(
-                f"the GPU of rank {replica}/{position} is used again, as its loss cannot be recorded: {error}"
-            )
+            say(f"the GPU of {rank} is used again, as its loss cannot be recorded: {error}")
         else:
-            say(f"the GPU of rank {replica}/{position} counts as lost: delete {path} when it works again")
+            say(f"the GPU of {rank} counts as lost: delete {path} when it works again")
 
     def whole_life_joined(self, replica: Replica) -> None:
         """Count the GPUs of ``replica`` as repaired, since it has run a warm-up step on all of them."""

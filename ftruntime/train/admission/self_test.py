@@ -225,7 +225,7 @@ class SelfTest:
             culprits = tuple(hosts) if is_located or not stage else ()
             write_failure(FailureRecord(0, COMPUTES_DIFFERENTLY, reason, culprits=culprits))
         if me.position == 0:
-            say_error(f"rank {me.replica}/0 of {self._driver.config.job} ends: {reason}")
+            say_error(f"rank 0 of replica {me.replica} ends: {reason}")
         largest(0)  # the launcher kills all ranks at the first exit, which must not lose that line
         exit_at_once(FOR_GOOD if found.edits else AGAIN)
         raise AssertionError("the process has ended")

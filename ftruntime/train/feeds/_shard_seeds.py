@@ -324,7 +324,10 @@ class ShardSeeds:
 
     def _observe(self, shard: int, seeding: Seeding | None, batches: int = _BATCHES) -> _Reading:
         read = _Observer(partial(self._make, shard)).read(seeding, batches, self._batch)
-        self._progress.report(f"choosing seeds for the stream's shards: trial {next(self._trials)} is done")
+        purpose = "to find seeds with which replicas get different samples"
+        self._progress.report(
+            f"reading the stream's first batches {purpose}: {next(self._trials)} reads so far"
+        )
         return read
 
     def _of_part(self, part: int, own: Any, kind: Any) -> Any:

@@ -7,6 +7,7 @@ import contextlib
 import hashlib
 import ipaddress
 import os
+import shlex
 import socket
 from collections.abc import Mapping
 from pathlib import Path
@@ -118,7 +119,8 @@ def job_name(given: str, variables: Mapping[str, str] = os.environ) -> str:
     launched = variables.get("FTHSDP_JOB", "")
     if launched and given not in ("job", launched):
         raise ConfigError(
-            f"the script names its job {given!r}, but it was launched as {launched!r}: give --job {given}"
+            f"the script names its job {given!r}, but it was launched as {launched!r}: "
+            f"give --job {shlex.quote(given)}"
         )
     return launched or given
 

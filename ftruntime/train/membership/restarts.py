@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shlex
 import socket
 import sys
 import threading
@@ -346,7 +347,8 @@ class Restarts:
                 note = _note_of(path) if path else JobNote()
                 is_earlier_trial = self._note.number and note.left != "error"
                 if path and not is_earlier_trial and (not note.number or note.shares(self._note, ARGUMENTS)):
-                    say(f"a new job begins; to continue the previous one, set FTHSDP_BEGIN_WITH={path}")
+                    setting = f"FTHSDP_BEGIN_WITH={shlex.quote(str(path))}"
+                    say(f"a new job begins; to continue the previous one, set {setting}")
 
 
 def _digests(texts: Mapping[str, bytes]) -> dict[str, str]:

@@ -75,7 +75,9 @@ class OtherExperiment(NamedTuple):
                 f"this start differs in {what} from the job in the default folder: to continue that from "
                 f"step {self.step}, add --folder {self.folder}; to begin anew, give another --folder"
             )
-        path = self.checkpoint if is_url(self.checkpoint) else os.path.relpath(self.checkpoint)
+        path = shlex.quote(
+            str(self.checkpoint if is_url(self.checkpoint) else os.path.relpath(self.checkpoint))
+        )
         way = f"add --begin-with {path}" if self.folder else f"set FTHSDP_BEGIN_WITH={path}"
         raise refusal(
             f"the job has ended at step {self.step}, so changing {what} would train nothing: to begin anew, "

@@ -10,6 +10,7 @@ All ranks of a replica call these functions together. They raise ConfigError and
 from __future__ import annotations
 
 import contextlib
+import shlex
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,7 +85,8 @@ def load(entry: Entry, found: Found, request: Request, held: Loaded) -> Loaded:
                 and me.checkpoints
                 and (last := last_written(me.checkpoints))
             ):
-                say(f"the store knows no job, so a new one begins; to continue, set FTHSDP_BEGIN_WITH={last}")
+                setting = f"FTHSDP_BEGIN_WITH={shlex.quote(str(last))}"
+                say(f"the store knows no job, so a new one begins; to continue, set {setting}")
         return held
     if found.given is not None:
         with failing_to_begin(request, entry.checkpoint):
