@@ -9,6 +9,7 @@ from datetime import date
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TextIO
 
+from conformance.journals.tables import titled_table
 from emulator.results.summary import clock
 from faultinject.records.rows import printable
 
@@ -165,7 +166,7 @@ def questions(found: Answer) -> list[str]:
 
 
 def _worse(plan: Plan) -> Table:
-    table = _table("if things are worse than the job file says")
+    table = titled_table("if things are worse than the job file says")
     for name in ("", "goodput", "95% CI from", ""):
         table.add_column(name, justify="right" if name else "left")
     for each in plan.worse:
@@ -176,7 +177,7 @@ def _worse(plan: Plan) -> Table:
 def _assumptions(found: Answer) -> Table:
     from rich.text import Text
 
-    table = _table("assumptions")
+    table = titled_table("assumptions")
     for name in ("figure", "value", "source", ""):
         table.add_column(name)
     for each in found.assumptions:
@@ -187,7 +188,7 @@ def _assumptions(found: Answer) -> Table:
 def _checks(checks: Iterable[Check]) -> Table:
     from rich.text import Text
 
-    table = _table("checks")
+    table = titled_table("checks")
     for name in ("check", "", "why"):
         table.add_column(name)
     for each in checks:
@@ -197,7 +198,7 @@ def _checks(checks: Iterable[Check]) -> Table:
 
 
 def _systems(found: Answer) -> Table:
-    table = _table("compared with other systems, under the same failures")
+    table = titled_table("compared with other systems, under the same failures")
     table.pad_edge = False  # or it needs more than 80 columns
     table.add_column("system")
     for name in ("goodput", "commit", "stalled", "replica down"):
@@ -206,10 +207,3 @@ def _systems(found: Answer) -> Table:
         shares = (each.effective, each.commit, each.stalled, each.away)
         table.add_row(label(each.name), *(f"{max(0.0, share):.1%}" for share in shares))
     return table
-
-
-def _table(title: str) -> Table:
-    from rich import box
-    from rich.table import Table
-
-    return Table(title=title, box=box.SIMPLE, title_justify="left", title_style="bold")

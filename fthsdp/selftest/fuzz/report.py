@@ -6,8 +6,9 @@ import sys
 import time
 from collections.abc import Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, Any
 
+from conformance.journals.tables import titled_table
 from emulator.results.summary import clock
 from faultinject import KINDS, POINTS, Phase
 
@@ -23,8 +24,8 @@ LINE_SECONDS, LIVE_SECONDS = 5.0, 0.25  # wall time between updates, without and
 class CampaignProgress:
     """Shows progress on standard error inside a ``with`` block: live on a terminal, else now and then."""
 
-    def __init__(self, goal: str, quiet: bool = False, stream: TextIO | None = None) -> None:
-        self._goal, self._quiet, self._stream = goal, quiet, sys.stderr if stream is None else stream
+    def __init__(self, goal: str, quiet: bool = False) -> None:
+        self._goal, self._quiet, self._stream = goal, quiet, sys.stderr
         self._began = self._last = time.monotonic()
         self._live: Any = None
 
@@ -99,10 +100,7 @@ def _counts(title: str, what: str, found: Mapping[str, int], times: str = "times
 
 
 def _table(title: str, what: str, number: str) -> Table:
-    from rich import box
-    from rich.table import Table
-
-    table = Table(title=title, box=box.SIMPLE, title_justify="left", title_style="bold")
+    table = titled_table(title)
     table.add_column(what)
     table.add_column(number, justify="right")
     return table
