@@ -5,6 +5,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from fthsdp import ConfigError, Mixture, Trainer
+from ftruntime.checkpoints.runs import origin_of, write_skips
+from ftruntime.protocol.batch import SampleRange
 
 
 class Rows:
@@ -85,3 +87,13 @@ def test_a_ramp_on_other_data_is_refused(parent):
     parent(DATA["a list"](0))
     with pytest.raises(ConfigError, match="ramps up cannot begin other data"):
         train(DATA["a list"](100), 7, accumulation={0: 1})
+
+
+@pytest.mark.parametrize("name", ["a list", "a mixture", "a stream"])
+def test_a_branch_on_the_same_data_skips_what_its_parent_was_told_to(name, parent, tmp_path):
+    parent(DATA[name](0))
+    checkpoint = next(tmp_path.glob("parent/*/step-3-*"))
+    skipped, ledger = train(DATA[name](0), 4), origin_of(checkpoint).ledger
+    write_skips(checkpoint.parent, [SampleRange(stream, at, 4) for stream, at in enumerate(ledger)])
+    assert train(DATA[name](0), 4) != skipped
+    assert sorted(train(DATA[name](100), 7)) == list(range(100, 116))

@@ -151,8 +151,6 @@ def continue_mixture(
                 (weight,) = struct.unpack("d", struct.pack("q", bits))
                 stages.setdefault(begins, [0.0] * len(parts))[part] = weight
         stages = {begins: weights for begins, weights in stages.items() if begins <= start}
-        if not skips:  # a branch trains the places that its parent was going to skip
-            mixture._skipped_places = _joined((first, min(end, start)) for first, end in spans[0])
         if stages[max(stages)] != mixture.weights:
             mixture._set_stages(stages)
             mixture._skip(_joined((max(first, start), end) for first, end in skips))

@@ -140,11 +140,9 @@ def _continued(entry: Continue, request: Request, held: Loaded, has_ended: bool 
         held = _read(*(original or (path, run)), origin.step, not isinstance(entry, Branch), request, held)
     except OtherState as error:
         raise MisfitError(f"the script does not fit the checkpoint of step {origin.step}: {error}") from None
-    keeps_skips = request.holds(path)  # in a shared place, a job whose folder is lost may become a branch
     if origin.skips and me.position == 0:
-        fate = "stay skipped" if keeps_skips else "that the other job skips are trained in this one"
-        inform(f"replica {me.replica}: {sample_count(origin.skips)} samples {fate}")
-    config = _with_origin(held.config, origin if keeps_skips else replace(origin, skips=()))
+        inform(f"replica {me.replica}: {sample_count(origin.skips)} samples stay skipped")
+    config = _with_origin(held.config, origin)
     if run is not None:
         config = replace(config, random_key=run.config.random_key or run.config.initial_digest)
     return held._replace(config=config, path=path)
