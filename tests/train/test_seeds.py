@@ -8,6 +8,7 @@ import shutil
 import signal
 import sys
 import time
+from functools import partial
 
 import numpy as np
 import pytest
@@ -269,14 +270,26 @@ def test_each_phase_of_a_loop_over_seeds_has_its_own(base, tmp_path):
     assert launch(tmp_path, lambda: [fine_tune(base + seed) for seed in (1, 2)])[1] == fine_tune(base + 2)
 
 
-@pytest.mark.slow
-def test_replicas_without_a_folder_take_the_scripts_seed(tmp_path):
-    def train():
-        del os.environ["FTHSDP_CHECKPOINTS"]
-        return fine_tune(7, config={"min_replicas": 2})
+def without_a_folder(seed, **options):
+    del os.environ["FTHSDP_CHECKPOINTS"]
+    return fine_tune(seed, **options)
 
-    expected = launch(tmp_path / "with", lambda: fine_tune(7, config={"min_replicas": 2}), replicas=2)
-    assert launch(tmp_path / "without", train, replicas=2) == expected
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [7, 2**40 - 1])
+def test_replicas_without_a_folder_take_the_scripts_seed(tmp_path, seed):
+    config = {"min_replicas": 2}
+    expected = launch(tmp_path / "with", partial(fine_tune, seed, config=config), replicas=2)
+    assert (
+        launch(tmp_path / "without", partial(without_a_folder, seed, config=config), replicas=2) == expected
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [None, 2**63])
+def test_replicas_without_a_folder_refuse_a_seed_on_which_they_cannot_agree(tmp_path, seed):
+    with pytest.raises(SystemExit, match=r"set FTHSDP_CHECKPOINTS, or call torch\.manual_seed"):
+        launch(tmp_path, partial(without_a_folder, seed), replicas=2)
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@
 
 A branch keeps the order because it begins within an epoch, where another would repeat and skip samples.
 Replicas that begin together agree through ``starts/seeds-KEY/N/seeds.json`` in the folder of checkpoints.
-Without that folder, they take no seed that may be the system's, and the store admits only equal ones.
+Without that folder, they refuse a seed that may be the system's, and the store admits only equal ones.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import CHOSEN_SEED, SYSTEM_SEED, Program
 from ftruntime.train.checkpoints.initial_state import POLL_S, mark_start
 from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.failure_report import job_refusal
 from ftruntime.train.membership.standalone import launched
 
 from .phases import Phase
@@ -63,7 +64,12 @@ def choose_seeds(
     if run is None and (resumed.found.head is not None or config.origin.ledger):
         return JobSeeds()  # its release has stored no settings
     if me.checkpoints is None and launched() and script_seed(own) is None:
-        return JobSeeds() if run is None else JobSeeds.of(run.config)
+        if run is None:
+            raise job_refusal(
+                f"the seed {own.seed} may be the system's, which replicas and restarts share only through a "
+                "folder: set FTHSDP_CHECKPOINTS, or call torch.manual_seed with a number below 2**40"
+            )
+        return JobSeeds.of(run.config)
     if run is not None and resumed.previous:
         seeds = JobSeeds.of(run.config)
     else:
