@@ -225,7 +225,11 @@ GARBAGE = {
 @pytest.mark.parametrize("change", GARBAGE)
 def test_after_an_abort_no_write_of_the_step_is_saved_even_at_a_break(change):
     state, model, average = committed_state()
+    model[1].weight.data.neg_()
+    state.trainee._sampler.look_for_writes()
+    model[1].weight.data.neg_()
     with state.at_break():
+        assert state.is_at_break
         make = state.begin_checked_copy()
     state.is_fenced = True
     GARBAGE[change](model, average)

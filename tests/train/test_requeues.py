@@ -698,6 +698,13 @@ def test_weights_that_an_export_has_changed_after_a_break_are_not_saved(python, 
     assert [path.parent.name[:6] for path in tmp_path.glob("*/*/step-*/recorded.json")] == ["step-3"]
 
 
+def test_weights_that_the_loop_swaps_only_before_its_break_are_not_saved(python, tmp_path):
+    swap = "model.weight.data.zero_(); break"
+    ran = python(write(tmp_path, model="nn.Linear(8, 16)", interruption=swap), SLURM_STEPS_LEFT="5")
+    assert "changed weight outside an update" in ran.output and ran.printed("model")
+    assert [path.parent.name[:6] for path in tmp_path.glob("*/*/step-*/recorded.json")] == ["step-3"]
+
+
 def test_a_repeated_error_does_not_cost_the_save_after_a_break(python, tmp_path):
     outage = "if step.number == 6 and os.environ.get('SLURM_OUTAGE'): raise RuntimeError"
     write(tmp_path, save_every="100", body=outage, interruption="break")

@@ -155,9 +155,10 @@ class RankState:
 
     @contextmanager
     def at_break(self) -> Iterator[None]:
-        """Wrap the training thread's wait at a ``break``, which ends a step as far as a save is concerned."""
+        """Wrap the training thread's wait at a ``break``. If the job trains with changed weights, as with a
+        clamp, that ends a step as far as a save is concerned. Any other may be a swap for an export."""
         self.last_change = self.memory.mark()
-        self.is_at_break = True
+        self.is_at_break = self._sample is not None and self._sample.is_written()
         try:
             yield
         finally:
