@@ -442,7 +442,7 @@ class StartUp:
             elif program and me.checkpoints and me.replicas > 1 and (head is None or not head.end.step):
                 own = msgspec.structs.replace(program.own, order=config.initial_digest)
                 job = resumed.found.job_id, self.phase.number
-                check_first_data(me, me.checkpoints, job, own, self._feed.seed_advice)
+                check_first_data(me, me.checkpoints, job, own, self._feed, bool(resumed.rules))
             try:
                 if program is not None:
                     program.own = msgspec.structs.replace(program.own, order=config.initial_digest)

@@ -301,3 +301,33 @@ def test_a_branch_with_another_seed_keeps_only_the_order_and_says_so(tmp_path):
     assert same == fine_tune(1, until=4)
     assert differing(same, other) == ALL - {"order"}
     assert "generator=" in (tmp_path / "other/output").read_text()
+
+
+class Noisy(Images):
+    def __init__(self, seed):
+        self.generator = np.random.default_rng(seed)
+
+    def __getitem__(self, index):
+        return index, torch.tensor([self.generator.random()])
+
+
+def with_own_generator(seed, **options):
+    DATA["own"] = (lambda: DataLoader(Noisy(seed()), 4), ALL)
+    return fine_tune(7, "own", config={"min_replicas": 2, **options})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_datasets_generator_that_is_seeded_by_the_rank_is_refused_with_replicas(tmp_path, ranks):
+    with pytest.raises(SystemExit, match="a generator of Noisy draws the same numbers in every replica"):
+        launch(tmp_path, partial(with_own_generator, lambda: int(os.environ["RANK"])), ranks, replicas=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "options"),
+    [(lambda: None, {}), (lambda: int(os.environ["FTHSDP_REPLICA"]), {}), (lambda: 0, {"same_data": False})],
+    ids=["unseeded", "by replica", "accepted"],
+)
+def test_a_datasets_generator_may_differ_between_replicas(tmp_path, seed, options):
+    assert launch(tmp_path, partial(with_own_generator, seed, **options), replicas=2)["weight"] != 1

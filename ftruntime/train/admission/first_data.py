@@ -1,4 +1,5 @@
-"""Ends a new job at its start if its replicas have different data, as from an unseeded ``torch.randn``."""
+"""Ends a new job at its start if its replicas have different data, as from an unseeded ``torch.randn``, or
+if their datasets' own generators draw the same numbers."""
 
 from __future__ import annotations
 
@@ -13,8 +14,9 @@ from ftruntime.checkpoints.notes import create_note, read_note
 from ftruntime.failure_record import DATA_DIFFERS, FailureRecord, write_failure
 from ftruntime.protocol.description import Program, differing
 from ftruntime.train.checkpoints.initial_state import mark_start
+from ftruntime.train.feeds import Feed
 from ftruntime.train.membership.environment import Environment
-from ftruntime.train.membership.failure_report import MisfitError
+from ftruntime.train.membership.failure_report import MisfitError, job_refusal
 from ftruntime.train.model.replica_collectives import at_first_rank
 from ftruntime.train.runs.script_program import UNSEEDED
 
@@ -22,17 +24,23 @@ from ftruntime.train.runs.script_program import UNSEEDED
 class _FirstData(msgspec.Struct):
     order: str
     samples: dict[str, str]
+    replica: int = 0
+    draws: str = ""
 
 
-def check_first_data(me: Environment, checkpoints: Path, job: object, own: Program, advice: str = "") -> None:
+def check_first_data(
+    me: Environment, checkpoints: Path, job: object, own: Program, feed: Feed, is_strict: bool
+) -> None:
     """Raise MisfitError if a replica that was launched with this one has other data. ``job`` identifies the
-    job and its phase, and ``advice`` is ``Feed.seed_advice``. All ranks of the replica must call it."""
+    job and its phase. ``is_strict`` is false in a job of 0.11 or earlier. All its ranks must call it."""
     # The restart count and the source are in the key, so that a mended script is not held to its old data.
     key = zlib.crc32(repr((job, me.life, sorted(own.files.items()))).encode())
 
+    draws = at_first_rank(me.position, feed.own_draws) if is_strict else ""
+
     def read_first() -> _FirstData | None:
         file = mark_start(checkpoints / "starts" / f"data-{key:08x}", me).with_name("data.json")
-        create_note(file, _FirstData(own.order, own.data))
+        create_note(file, _FirstData(own.order, own.data, me.replica, draws))
         return read_note(file, _FirstData)
 
     first = None
@@ -44,6 +52,11 @@ def check_first_data(me: Environment, checkpoints: Path, job: object, own: Progr
     samples = [] if own.own_data else differing(own.data, first.samples)
     if samples or own.order != first.order:
         what = samples[0] if samples else "its size, content, order or seed"
-        reason = f"the data differs between the replicas ({what}). {advice}{UNSEEDED}"
+        reason = f"the data differs between the replicas ({what}). {feed.seed_advice}{UNSEEDED}"
         write_failure(FailureRecord(0, DATA_DIFFERS, reason))
         raise MisfitError(reason)
+    if draws and draws == first.draws and first.replica != me.replica:
+        raise job_refusal(
+            f"a generator of {type(feed.maker).__name__} draws the same numbers in every replica: draw from "
+            "the global generators of torch, NumPy or random, which the Trainer seeds for each batch"
+        )

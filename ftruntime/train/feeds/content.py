@@ -8,7 +8,8 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from itertools import islice
+from functools import partial
+from itertools import islice, pairwise
 from types import ModuleType
 from typing import Any, Final, TypeVar
 
@@ -21,6 +22,7 @@ from ftruntime.data.order import random_bits
 Key = TypeVar("Key")
 SAMPLING_S: Final = 0.5  # every start samples the data, so slow storage is asked for fewer samples
 _PIECE_BYTES: Final = 1 << 19  # a copy of this size stays in the cache, and needs no new pages
+_READS: Final = 32  # two generators that toss coins agree in so many about once in 10**10 jobs
 _MOST_OBJECTS: Final = 2000
 _MOST_ITEMS: Final = 32  # of one container, which may hold all samples
 
@@ -104,22 +106,32 @@ def sampled(read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
     An unreadable sample is left out. If any sample differs between two reads, for example through an
     augmentation with its own generator, the result is empty: the other samples may have matched by chance.
     """
-
-    def digest(key: Key) -> str:
-        with seeded():
-            return fingerprint(list(map(_comparable, leaves(read(key)))))[:6]
-
     found: dict[Key, str] = {}
     deadline_s = time.monotonic() + SAMPLING_S
     for count, key in enumerate(keys):
         if count > 2 and time.monotonic() > deadline_s:
             break
         with suppress(Exception):  # the step that trains it reports it
-            first = digest(key)
-            if first != digest(key):
+            first = _digest(partial(read, key))
+            if first != _digest(partial(read, key)):
                 return {}
             found[key] = first
     return found
+
+
+def own_draws(read: Callable[[], Any]) -> str:
+    """Return a hash of many reads of one sample, or "" if so few differ that unequal generators could give
+    the same."""
+    with suppress(Exception):  # the step that trains it reports it
+        digests = [_digest(read) for _ in range(_READS)]
+        if sum(one != other for one, other in pairwise(digests)) >= _READS // 2:
+            return fingerprint(digests)
+    return ""
+
+
+def _digest(read: Callable[[], Any]) -> str:
+    with seeded():
+        return fingerprint(list(map(_comparable, leaves(read()))))[:6]
 
 
 def _comparable(leaf: Any) -> Any:

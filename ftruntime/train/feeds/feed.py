@@ -179,6 +179,11 @@ class Feed(ABC):
         it before ``configure``, and only the result at ``position`` 0 is used."""
         return {}
 
+    def own_draws(self) -> str:
+        """Return a hash of what the dataset draws from a generator of its own, or "". Call it after
+        ``sample``."""
+        return ""
+
     def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
         """Return this rank's batches for samples that another replica trains."""
         return self.batches(ranges, None)

@@ -30,7 +30,7 @@ from ._sampler_shares import REMEDY, confirmed
 from ._sampler_values import SamplerValues, has_values
 from ._whole_batches import DIGEST, KEYS, WholeBatches
 from .agreement import Agreement
-from .content import attributes_of, fingerprint, reseed, sampled, seeded
+from .content import attributes_of, fingerprint, own_draws, reseed, sampled, seeded
 from .custom_sampler import DatasetEpoch, Excerpt, ReplayedOrder
 from .damage import Damage, DamageLimit, SampleError, read_or_damage
 from .feed import OF_SAMPLER, Batch, Feed, FeedState, Share, runs_of, with_identity
@@ -402,7 +402,7 @@ class IndexedFeed(Feed):
             remedy = "set its weights or indices at the top of every step, from step.epoch"
             place = folder / "samplers" / f"values-{self.state.values['order']:x}-{share.part}"
             self._values.order = PassOrder("the sampler", place, remedy)
-        if not self._is_repeatable and share.replica == 1:
+        if not self._is_repeatable and self._loader.num_workers and share.replica == 1:
             say(
                 f"a sample of {type(self.maker).__name__} differs at each read: if it has a generator "
                 "that is seeded by the rank, all replicas draw the same numbers, so use a global generator"
@@ -614,6 +614,11 @@ class IndexedFeed(Feed):
         self._may_differ |= not all(collated)
         return found
 
+    def own_draws(self) -> str:
+        if self._is_repeatable or self._loader.num_workers:  # a worker may seed the generator anew
+            return ""
+        return own_draws(partial(_sample_of, self._loader.dataset, self._order, 0))
+
     def skip_sample(self) -> None:
         """Note that the job accepts any data, so ``sample`` will not find out how the dataset draws."""
         self._may_differ = self._accepts_any = True
@@ -666,12 +671,14 @@ class _Sampler(Dataset[Any]):
             return {f"sample {n} of dataset {part} of the mixture": found for (part, n), found in hashes}
         size = self._order.size
         numbers = dict.fromkeys([size - 1, *(int(at * _GOLDEN % 1 * size) for at in range(_SAMPLED - 1))])
-        return {f"sample {n} of the first epoch": found for n, found in sampled(self._read, numbers).items()}
+        read = partial(_sample_of, self._dataset, self._order)
+        return {f"sample {n} of the first epoch": found for n, found in sampled(read, numbers).items()}
 
-    def _read(self, number: int) -> Any:
-        located: Any = self._order.locate(number)[1]
-        index = located[0] if self._order.of_batches else located
-        return None if index is None else self._dataset[index]
+
+def _sample_of(dataset: Any, order: Order | ReplayedOrder, number: int) -> Any:
+    located: Any = order.locate(number)[1]
+    index = located[0] if order.of_batches else located
+    return None if index is None else dataset[index]
 
 
 class _Reader(Dataset[Any]):
