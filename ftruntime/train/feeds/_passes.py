@@ -20,7 +20,7 @@ from ._generators import ALIKE, Generators, Seeding, SharedGenerators
 from ._pass_state import PassState, persistent_loader
 from ._worker_draws import with_worker_draws
 from .bookmarks import Past
-from .content import fingerprint, seeded
+from .content import fingerprint, quick_fingerprint, seeded
 from .loader_state import resumable, state_of
 from .shards import set_epoch, with_dataset
 from .workers import tie_workers
@@ -34,11 +34,19 @@ class Passes:
 
     Without ``carries``, each epoch has a new loader, as in a job that began with release 0.5 or earlier.
     Without ``seeding``, all shards draw the same numbers, as in one that began with 0.6 or earlier.
+    Unless ``stored``, no bookmark keeps ``past``, so batches get the quick hash.
     """
 
     def __init__(
-        self, name: str, make: Callable[[], Any], carries: bool, past: Past, seeding: Seeding | None
+        self,
+        name: str,
+        make: Callable[[], Any],
+        carries: bool,
+        past: Past,
+        seeding: Seeding | None,
+        stored: bool,
     ) -> None:
+        self._hash = fingerprint if stored else quick_fingerprint
         self.generators = SharedGenerators(ALIKE) if seeding is None else Generators(seeding)
         self._seeding = seeding
         self._name = name
@@ -147,7 +155,7 @@ class Passes:
             self.begin(self._epoch)
             return self.read(0)
         elif not offset and self._carries:
-            self._past = self._past._replace(first=fingerprint(content))
+            self._past = self._past._replace(first=self._hash(content))
         elif content is END:
             self._check_length(offset)
         return content
@@ -170,7 +178,7 @@ class Passes:
     def _position(self, content: Any) -> set[str | bytes]:
         has_workers = getattr(self._loader, "num_workers", 0)
         state = b"" if has_workers else state_of(getattr(self._loader, "dataset", self._loader))
-        return {fingerprint(content), state} if state else {fingerprint(content)}
+        return {self._hash(content), state} if state else {self._hash(content)}
 
     def _has_begun_again(self, first: Any) -> bool:
         """Return whether a used loader has begun a whole pass with the batch ``first``, or else drop it.

@@ -369,7 +369,7 @@ class _Observer:
         return made
 
     def read(self, seeding: Seeding | None, wanted: int, batch: int) -> _Reading:
-        passes = Passes("the stream", self._observed, True, NO_PAST, seeding)
+        passes = Passes("the stream", self._observed, True, NO_PAST, seeding, stored=False)
 
         def point() -> _Point:
             with passes.generators.active():

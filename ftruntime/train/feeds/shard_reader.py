@@ -81,7 +81,7 @@ class ShardReader:
         self._kept = kept
         self._recent: dict[int, tuple[Any, int]] = {}
         self._number = self._epoch = self._offset = 0  # the position of the next batch
-        self._passes = Passes(name, make, carries, NO_PAST, seeding)
+        self._passes = Passes(name, make, carries, NO_PAST, seeding, bool(bookmarks.places))
 
     @property
     def past(self) -> Past:
@@ -247,7 +247,8 @@ class ShardReader:
         self._number = number
         self._epoch = epoch
         self._offset = offset
-        self._passes = Passes(self._name, self._make, self._carries, past, self._seeding)
+        stored = bool(self._bookmarks.places)
+        self._passes = Passes(self._name, self._make, self._carries, past, self._seeding, stored)
         self._longer = None
         self._recent.clear()
 
