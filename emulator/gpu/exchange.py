@@ -6,6 +6,7 @@ would hang NCCL or corrupt data. Here they raise an error that names both ranks 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import queue
 from bisect import bisect_right
@@ -47,6 +48,18 @@ def real_ranks(ranks: Sequence[int]) -> list[int]:
     return [rank for rank in ranks if not named or rank in named]
 
 
+def _connect(*arguments: Any) -> Any:
+    """Return a gloo group whose threads preempt no other. Else its poller would preempt a sender that holds
+    its lock, and spin for the rest of a time slice. Threads inherit the policy of their starter."""
+    gloo: Any = dist.ProcessGroupGloo
+    with contextlib.ExitStack() as restore:
+        with contextlib.suppress(OSError):  # a sandbox may refuse it
+            usual = os.sched_getscheduler(0), os.sched_getparam(0)
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+            restore.callback(os.sched_setscheduler, 0, *usual)
+        return gloo(*arguments)
+
+
 def _duplicate_gpu(first: int, second: int, message: Message) -> str:
     return (
         f"Duplicate GPU detected: rank {first} and rank {second} both use {message.gpu}, in {message.call} "
@@ -71,8 +84,7 @@ class Exchange:
         self.weights = list(Counter(self.process_of).values())
         self._own = self.process_of[own]
         self._to_itself = queue.SimpleQueue[Message]()
-        gloo: Any = dist.ProcessGroupGloo
-        self._gloo = gloo(store, self._own, len(members), timeout) if len(members) > 1 else None
+        self._gloo = _connect(store, self._own, len(members), timeout) if len(members) > 1 else None
 
     def collect(
         self,
