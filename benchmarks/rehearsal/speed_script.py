@@ -34,11 +34,9 @@ Trained = tuple[Any, list[torch.nn.Module], dict[str, torch.Tensor]]  # a model,
 def _decoder(family: str, tiny: bool, **options: int) -> Trained:
     """Return ``LAYERS`` layers with the widths that Llama 3 8B and Mixtral 8x7B share."""
     width, heads, words, length = (16, 8, 64, 8) if tiny else (4096, 32, 32000, 2048)
-    config = _library.AutoConfig.for_model(
-        family, hidden_size=width, intermediate_size=7 * width // 2, num_hidden_layers=LAYERS,
-        vocab_size=words, num_attention_heads=heads, num_key_value_heads=heads // 4, use_cache=False,
-        **options,
-    )  # fmt: skip
+    options |= {"hidden_size": width, "intermediate_size": 7 * width // 2, "vocab_size": words}
+    options |= {"num_attention_heads": heads, "num_key_value_heads": heads // 4, "num_hidden_layers": LAYERS}
+    config = _library.AutoConfig.for_model(family, use_cache=False, **options)
     model = _library.AutoModelForCausalLM.from_config(config)
     tokens = torch.randint(0, words, (4, length))
     # Without a mask, transformers would read the positions, which the meta device does not have.

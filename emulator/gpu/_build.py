@@ -16,7 +16,7 @@ def _flags_and_key() -> tuple[list[str], str]:
     spec = importlib.util.find_spec("torch")
     assert spec is not None and spec.origin is not None, "fthsdp depends on torch"
     root = Path(spec.origin).parent
-    flags = ["-std=c++20", "-O0", "-DNDEBUG", "-fvisibility-inlines-hidden", f"-I{root / 'include'}"]
+    flags = ["-std=c++20", "-O1", "-DNDEBUG", "-fvisibility-inlines-hidden", f"-I{root / 'include'}"]
     flags += [f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"]
     return flags, torch_version()
 

@@ -265,7 +265,7 @@ void call_cpu_kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 
 // Large weights are zeros on the host, and pages that nobody has written take no memory. The kernels below keep it
 // so through copies, casts, concatenations and arithmetic. Their results are exactly those of torch's kernels.
-constexpr size_t LARGE_BYTES = 1 << 20;
+constexpr size_t LARGE_BYTES = 1 << 20;  // up to this size, results are computed, and new pages would be slow
 const uintptr_t PAGE = sysconf(_SC_PAGESIZE);
 
 c10::Allocator* usual_allocator;
@@ -297,7 +297,7 @@ void unmap(void* address) {
 struct HostAllocator final : c10::Allocator {
   c10::DeleterFnPtr raw_deleter() const override { return unmap; }
   c10::DataPtr allocate(size_t bytes) override {
-    if (bytes < LARGE_BYTES) return usual_allocator->allocate(bytes);
+    if (bytes <= LARGE_BYTES) return usual_allocator->allocate(bytes);
     // Without MAP_NORESERVE, a process with more weights than the host has memory could not fork.
     void* address = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     if (address == MAP_FAILED) return usual_allocator->allocate(bytes);
@@ -310,7 +310,7 @@ struct HostAllocator final : c10::Allocator {
 
 // Whether the tensor is large and lies in private anonymous pages, which read as zeros until they are written.
 bool is_anonymous(const Tensor& tensor) {
-  if (!tensor.is_cpu() || !tensor.has_storage() || tensor.nbytes() < LARGE_BYTES) return false;
+  if (!tensor.is_cpu() || !tensor.has_storage() || tensor.nbytes() <= LARGE_BYTES) return false;
   auto deleter = tensor.storage().data_ptr().get_deleter();
   return deleter == unmap || deleter == release;
 }
@@ -380,7 +380,7 @@ struct HostArithmetic final : c10::OperatorKernel {
   void operator()(const c10::OperatorHandle& op, c10::DispatchKeySet keys, torch::jit::Stack* stack) {
     auto arguments = stack->end() - op.schema().arguments().size();
     Tensor self = arguments[0].toTensor(), other = arguments[1].toTensor();
-    bool large = other.nbytes() >= LARGE_BYTES;
+    bool large = other.nbytes() > LARGE_BYTES;
     if (!is_hollow(self) || !self.is_non_overlapping_and_dense() || (large && !is_hollow(other)) ||
         !at::is_expandable_to(other.sizes(), self.sizes()) || (other.is_alias_of(self) && !other.is_same(self)))
       return usual.callBoxed(op, keys, stack);

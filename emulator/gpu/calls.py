@@ -2,64 +2,68 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+from itertools import compress
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 import torch
 from torch import Generator, Tensor, get_default_dtype
 
+MAX_FORMS = 4096
+_DESCRIBE = attrgetter("shape", "dtype", "device")
+
 
 class Call(msgspec.Struct, gc=False):
     """Holds an operator's arguments as the dispatcher passes them. Tensors may be inside lists, and arguments
     that have their default value may be missing."""
 
-    args: tuple[Any, ...]
+    args: Sequence[Any]
     kwargs: dict[str, Any]
 
     def on(self, device: str, convert: Callable[[Tensor], Tensor]) -> Call:
         """Return this call for another device, with converted tensors and without a generator."""
-        moved = partial(_moved, device, convert)
-        return Call(tuple(map(moved, self.args)), {k: moved(v) for k, v in self.kwargs.items()})
+        args, named = _moved(device, convert, self.args), self.kwargs
+        return Call(args, named and dict(zip(named, _moved(device, convert, named.values()), strict=True)))
 
     def apply(self, function: Callable[..., Any]) -> Any:
         return function(*self.args, **self.kwargs)
 
-    def signature(self, with_floats: bool) -> tuple[tuple[Any, ...], list[Tensor]]:
-        """Return a cache key with all that the shapes of the results depend on, and the tensors in order."""
-        key: list[Any] = [get_default_dtype()]
-        tensors: list[Tensor] = []
-        _describe(self.args, with_floats, key, tensors)
-        if self.kwargs:
-            _describe(self.kwargs.values(), with_floats, key, tensors)
-            key += self.kwargs
-        return tuple(key), tensors
+
+def signature(
+    args: tuple[Any, ...], kwargs: dict[str, Any], with_floats: bool
+) -> tuple[tuple[Any, ...], list[Tensor]]:
+    """Return a cache key with all that the shapes of a call's results depend on, and its tensors in order."""
+    values: Sequence[Any] = (*args, *kwargs.values()) if kwargs else args
+    while list in (kinds := (*map(type, values),)):
+        values = [leaf for each in values for leaf in ((len(each), *each) if type(each) is list else (each,))]
+    are_tensors, are_keys = _roles(kinds, with_floats)
+    tensors = [*compress(values, are_tensors)]
+    layouts = *map(_DESCRIBE, tensors), *map(Tensor.stride, tensors)
+    return (get_default_dtype(), kinds, layouts, *kwargs, *compress(values, are_keys)), tensors
 
 
-def _describe(values: Iterable[Any], with_floats: bool, key: list[Any], tensors: list[Tensor]) -> None:
+@lru_cache(MAX_FORMS)
+def _roles(kinds: tuple[type, ...], with_floats: bool) -> tuple[list[bool], list[bool]]:
+    """Return for each argument whether it is a tensor, and whether its value belongs into the key."""
+    unkeyed = (Tensor, Generator) if with_floats else (Tensor, Generator, float)
+    return [issubclass(kind, Tensor) for kind in kinds], [not issubclass(kind, unkeyed) for kind in kinds]
+
+
+def _moved(device: str, convert: Callable[[Tensor], Tensor], values: Iterable[Any]) -> list[Any]:
+    """Convert arguments. As a recursive closure, this would keep tensors until a garbage collection."""
+    moved = []
     for value in values:
         if isinstance(value, Tensor):
-            key += value.shape, value.stride(), value.dtype, value.get_device()
-            tensors.append(value)
+            value = convert(value)
         elif (kind := type(value)) is list:
-            key += kind, len(value)
-            _describe(value, with_floats, key, tensors)
-        elif kind is Generator or (kind is float and not with_floats):
-            key.append(kind)
-        else:
-            key += kind, value
-
-
-def _moved(device: str, convert: Callable[[Tensor], Tensor], value: Any) -> Any:
-    """Convert one argument. As a recursive closure, this would keep tensors until a garbage collection."""
-    if isinstance(value, Tensor):
-        return convert(value)
-    if type(value) is list:
-        return [_moved(device, convert, item) for item in value]
-    if type(value) is torch.device:
-        return torch.device(device)
-    return None if type(value) is Generator else value
+            value = _moved(device, convert, value)
+        elif kind is torch.device:
+            value = torch.device(device)
+        moved.append(None if type(value) is Generator else value)
+    return moved
 
 
 def operator_named(namespace: str, name: str) -> Any:
@@ -70,7 +74,7 @@ def operator_named(namespace: str, name: str) -> Any:
 
 def leaves(value: Any) -> list[Any]:
     """Flatten the nested tuples and lists of an argument or a result into one list."""
-    if isinstance(value, tuple | list):
+    if isinstance(value, (tuple, list)):
         return [leaf for item in value for leaf in leaves(item)]
     return [value]
 

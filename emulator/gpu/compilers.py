@@ -75,6 +75,7 @@ def patch_compilers(machine: Machine, eager: bool) -> None:
         torch.compiler.set_stance("force_eager")
     # What Dynamo cannot trace on a mock says nothing about a GPU, and so runs eagerly.
     replace(torch._dynamo.config, suppress_errors=True)
+    replace(torch._dynamo.guards, profile_guard_manager=lambda *args: 0.0)  # it flushes the CPU's caches
     replace(torch, compile=compile_for_mock)
     replace(flex, flex_attention=attention, create_block_mask=create_block_mask)
     if has_triton:

@@ -10,10 +10,10 @@ from torch._C import DisableTorchFunction
 from ..timing.work import Work
 from . import placeholders, refusals, witnesses, workloads
 from .layouts import Layout, layout_of
-from .machine import INDEX_TYPES, Access, Machine, host_view, key_guard, shared_view
+from .machine import INDEX_TYPES, Access, Machine, Use, host_view, key_guard, shared_view
 from .streams import Action, Stream
 
-MAX_WORKS = 1 << 14
+MAX_PLANS = 1 << 14
 _KEY_GUARD = key_guard()
 
 
@@ -32,16 +32,13 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
             if 0 in written.strides:
                 refusals.check_writable(target)
             refusals.check_overlap(target, source)
-        out_of = machine.access(source, False, False, read)
-        into = machine.access(
-            target, True, written.dtype in INDEX_TYPES and out_of.exact and source.is_contiguous(), written
-        )
-        stream = other = machine.backend.current_stream((read if read.is_cuda else written).device.index)
-        crosses = read.is_cuda != written.is_cuda
-        if not crosses and read.device != written.device:
+        uses, work, device = _plan(written, read)
+        out_of, into = accesses = machine.accesses((source, target), uses)
+        stream = other = machine.backend.current_stream(device)
+        if work.kind == "broadcast":
             other = machine.backend.current_stream(written.device.index)
             _order(machine, other, stream)
-        machine.enqueue("copy_", stream, (out_of, into), _work(written, read))
+        machine.enqueue("copy_", stream, accesses, work)
         if action := _action(machine, into, out_of):
             machine.submit(stream, action)
         if machine.has_witnesses and not (into.has_values and out_of.has_values):
@@ -49,7 +46,7 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
                 machine.submit(stream, action)
         if other != stream:
             _order(machine, stream, other)
-        if crosses:
+        if work.kind == "host_copy":
             if pinned := (out_of if written.is_cuda else into).block:
                 machine.record_stream(pinned.address, stream)
             if not non_blocking or into.block is None:
@@ -62,7 +59,14 @@ def _order(machine: Machine, earlier: Stream, later: Stream) -> None:
     machine.recorder.order(earlier, later)
 
 
-@lru_cache(MAX_WORKS)
+@lru_cache(MAX_PLANS)
+def _plan(written: Layout, read: Layout) -> tuple[list[Use], Work, int]:
+    """Return the uses of the source and the target, the work, and the GPU that does it."""
+    holds_indices = written.dtype in INDEX_TYPES and read.on("meta").empty().is_contiguous()
+    uses = [(0, read, False, False), (1, written, True, holds_indices)]
+    return uses, _work(written, read), (read if read.is_cuda else written).device.index
+
+
 def _work(written: Layout, read: Layout) -> Work:
     if written.is_cuda != read.is_cuda:
         return Work("copy_", "host_copy", bytes=written.nbytes)
@@ -76,8 +80,8 @@ def _work(written: Layout, read: Layout) -> Work:
 def _action(machine: Machine, into: Access, out_of: Access) -> Action | None:
     if (keeps := into.has_values) and out_of.has_values:
         machine.computed += 1
-        source = out_of.tensor.clone() if out_of.block is None else shared_view(out_of.tensor)
-        return partial(shared_view(into.tensor).copy_, source)
+        source = out_of.tensor.clone() if out_of.block is None else shared_view(out_of.tensor, out_of.layout)
+        return partial(shared_view(into.tensor, into.layout).copy_, source)
     machine.skipped += 1
     constant: float = 0
     if not into.layout.is_inexact:
@@ -88,4 +92,4 @@ def _action(machine: Machine, into: Access, out_of: Access) -> Action | None:
         return None
     if not into.tensor.is_cuda and into.tensor.nbytes > machine.compute_bytes and not constant:
         return into.tensor.zero_  # which returns its pages to the system
-    return partial(placeholders.fill, shared_view(into.tensor), constant)
+    return partial(placeholders.fill, shared_view(into.tensor, into.layout), constant)

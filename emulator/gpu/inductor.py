@@ -192,3 +192,4 @@ def _patch_inductor(machine: Machine) -> None:
     # The user's caches must neither answer for a mock, nor keep what was made for one.
     replace(import_module("torch._functorch.config"), enable_autograd_cache=False)
     replace(import_module("torch._inductor.config"), fx_graph_cache=False, compile_threads=1)
+    replace(import_module("torch._inductor.codecache"), triton_key=lambda: "mock")  # or it hashes all Triton

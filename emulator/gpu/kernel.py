@@ -14,8 +14,9 @@ import itertools
 import math
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
+from operator import attrgetter, itemgetter
 from typing import Any
 
 import msgspec
@@ -27,7 +28,7 @@ from torch.utils.flop_counter import flop_registry
 from ..timing.recording import MAX_DEVICES
 from ..timing.work import Work
 from . import placeholders, refusals, witnesses, workloads
-from .calls import Call, leaves, map_tensors
+from .calls import Call, leaves, map_tensors, signature
 from .cpu_kernels import cpu_kernel, meta_kernel
 from .layouts import Layout, layout_of
 from .machine import (
@@ -35,11 +36,13 @@ from .machine import (
     Access,
     Machine,
     Unsupported,
+    Use,
     host_view,
     key_guard,
+    mark_invented,
     shared_view,
-    spread_invented,
 )
+from .origins import Caller
 from .places import program_place
 from .streams import Action, Stream
 
@@ -54,6 +57,7 @@ GIVES_INDICES = re.compile(r"(topk|sort|multinomial)$")
 CHOOSES = ("topk", "argmax", "max")  # A router chooses its experts with one of these.
 MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
 NUMBERS = (bool, int, float, complex)
+_HAS_VALUES = attrgetter("has_values")
 
 
 class Shapes(msgspec.Struct):
@@ -62,21 +66,24 @@ class Shapes(msgspec.Struct):
     result:       with meta tensors, or None if the operator returns its own arguments
     made:         the tensors of ``result``, on the GPU
     resized:      the position and the new shape of each ``out`` argument that has another
-    uses:         for each tensor that is read, and then for each that is written or made: its position, its
-                  layout, whether it is written, and whether real values may make it keep more indices
+    layouts:      of the call's tensors, and then of ``made``
+    uses:         of the tensors that are read, and then of those that are written or made
     work:         for the timing model
     model_flops:  for MFU
     has_variants: whether torch's settings, such as TF32, can change the kind of ``work``
+    is_flat:      whether ``result`` holds nothing but ``made``
     has_indices:  whether the kernel asserts that an argument is in a range
     """
 
     result: Any
     made: list[Layout]
     resized: list[tuple[int, torch.Size]]
-    uses: list[tuple[int, Layout, bool, bool]]
+    layouts: list[Layout]
+    uses: list[Use]
     work: Work
     model_flops: int
     has_variants: bool
+    is_flat: bool
     has_indices: bool = False
 
 
@@ -108,9 +115,9 @@ class Kernel:
         self._has_out = any(argument.is_out for argument in arguments)
         self._overwrites = self._has_out or self._name in FILLS
         aliases = {frozenset(a.alias_info.before_set): at for at, a in enumerate(arguments) if a.alias_info}
-        self._returned = [
-            aliases[frozenset(r.alias_info.before_set)] for r in op._schema.returns if r.alias_info
-        ]
+        returned = [aliases[frozenset(r.alias_info.before_set)] for r in op._schema.returns if r.alias_info]
+        keys = [self._names[at] if self._has_out else at for at in returned]
+        self._returned: Any = keys and itemgetter(*keys)
         self._random = torch.Tag.nondeterministic_seeded in tags or "generator" in self._names
         self._reads_values = torch.Tag.data_dependent_output in tags
         self._dynamic = torch.Tag.dynamic_output_shape in tags
@@ -123,39 +130,45 @@ class Kernel:
         self._checks_numbers = self._name in refusals.CHECK_A_NUMBER
         self._cpu = cpu_kernel(op)
         self._foreign = op.namespace != "aten"
+        self._is_computable = self._cpu is not None or not self._foreign
         self._chooses = self._name in CHOOSES and not self._foreign
         self._key_guard = key_guard()
         self._plans: dict[Any, Plan] = {}
 
     def run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        machine = self._machine
+        machine, call = self._machine, Call(args, kwargs)
         with machine.lock, DisableTorchFunction(), self._key_guard:
-            for at in self._wrapped:
-                if at < len(args) and type(args[at]) in NUMBERS:
-                    args = _with_tensor(args, at)
-            if self._name == "index":  # As on CUDA, a mask becomes indices, for which the host waits.
-                refusals.check_masks(*args)
-                args = args[0], [index for given in args[1] for index in _without_mask(given)]
-            call = Call(args, kwargs)
-            signature, tensors = call.signature(self._with_floats)
-            plan = self._plans.get(signature) or self._new_plan(signature, call)
+            key, tensors = signature(args, kwargs, self._with_floats)
+            if (plan := self._plans.get(key)) is None:
+                if (usual := self._usual(args)) is not args:
+                    return self.run(usual, kwargs)
+                plan = self._new_plan(key, call)
             stream = machine.backend.current_stream(plan.device)
             if self._checks_numbers:
                 refusals.check_numbers(self._name, self._named(call))
             for target, source, same_is_safe in plan.apart:
                 refusals.check_overlap(tensors[target], tensors[source], same_is_safe)
             if shapes := plan.shapes or self._find_shapes(plan, call, tensors):
-                outer, machine.kernel_frame = machine.kernel_frame, machine.kernel_frame or sys._getframe(1)
+                if (outer := machine.caller) is None:
+                    machine.caller = Caller(frame := sys._getframe(1), program_place(frame))
                 try:
                     result = self._launch(call, tensors, plan, shapes, stream)
                 finally:
-                    machine.kernel_frame = outer
+                    machine.caller = outer
             else:
                 result = self._run_at_once(call, stream)
-        if not self._returned:
-            return result
-        returned = [args[at] if at < len(args) else kwargs[self._names[at]] for at in self._returned]
-        return tuple(returned) if len(returned) > 1 else returned[0]
+        return self._returned(self._named(call) if self._has_out else args) if self._returned else result
+
+    def _usual(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return the arguments that CUDA's kernel would get, or ``args`` itself if they are those."""
+        for at in self._wrapped:
+            if at < len(args) and type(args[at]) in NUMBERS:
+                args = _with_tensor(args, at)
+        if self._name == "index":  # As on CUDA, a mask becomes indices, for which the host waits.
+            refusals.check_masks(*args)
+            if any(map(_is_mask, args[1])):
+                args = args[0], [index for given in args[1] for index in _without_mask(given)]
+        return args
 
     def _named(self, call: Call) -> dict[str, Any]:
         return dict(zip(self._names, call.args, strict=False), **call.kwargs)
@@ -170,23 +183,20 @@ class Kernel:
             result = tensors[given]
         elif result is not None:
             result = _replaced(result, iter(tensors[given:]))
-        accesses: list[Access] = []
-        computable = self._cpu is not None or not self._foreign
-        for at, layout, writes, may_be_exact in shapes.uses:
-            exact = may_be_exact and _are_exact(accesses[: len(plan.read)])
-            accesses.append(access := machine.access(tensors[at], writes, exact, layout))
-            computable = computable and access.has_values
+        accesses = machine.accesses(tensors, shapes.uses)
+        computable = self._is_computable and all(map(_HAS_VALUES, accesses))
         if (work := shapes.work).flops:  # A CUDA graph adds its operations to the machine's at each replay.
             (machine.capturing(stream) or machine).flops += work.flops
-        actions = list(self._index_checks(call)) if shapes.has_indices else []
+        actions = [*self._index_checks(call)] if shapes.has_indices else []
         if self._chooses and self._routes(self._named(call), accesses):
             machine.skipped += 1
             actions.append(self._route(self._named(call), accesses))
         elif computable:
             machine.computed += 1
             # The CPU's kernel may resize an ``out`` argument.
-            on_cpu = call.on("cpu", partial(_argument, view=host_view) if self._has_out else _argument)
-            targets = leaves(map_tensors(shared_view, result))
+            views = map(_own_view if self._has_out else _argument, tensors, shapes.layouts)
+            on_cpu = call.on("cpu", partial(next, views))
+            targets = [*views] if shapes.is_flat else leaves(_replaced(result, views))
             actions.append(partial(self._compute, on_cpu, targets, self._seeds(call, stream)))
         else:
             machine.skipped += 1
@@ -199,7 +209,7 @@ class Kernel:
         if not plan.read and self._name in ("fill_", "zero_"):  # It forgets what the block held before.
             _mark_exact(accesses[0])
         if actions:
-            machine.submit(stream, partial(_run_all, actions))
+            machine.submit(stream, partial(_run_all, actions) if len(actions) > 1 else actions[0])
         if machine.has_witnesses and not computable and witnesses.is_wanted(machine, accesses):
             for action in self._follow(call, _written(accesses)):
                 machine.submit(stream, action)
@@ -228,7 +238,8 @@ class Kernel:
         for allowed in refusals.index_ranges(self._op, self._named(call)):
             access = self._machine.access(allowed.indices)
             if access.block is None or not access.block.invented:
-                indices = _argument(access.tensor) if access.has_values else self._one_element(access.tensor)
+                tensor, layout = access.tensor, access.layout
+                indices = _argument(tensor, layout) if access.has_values else self._one_element(tensor)
                 on_host = allowed._replace(indices=indices)
                 yield partial(refusals.check_indices, self._name, on_host, program_place())
 
@@ -247,7 +258,7 @@ class Kernel:
 
     # -- plans ---------------------------------------------------------------------------------
 
-    def _new_plan(self, signature: Any, call: Call) -> Plan:
+    def _new_plan(self, key: Any, call: Call) -> Plan:
         """Make and keep the plan of a call. Raises RuntimeError if its GPUs cannot run it."""
         named = self._named(call)
         device = self._device(named)
@@ -263,7 +274,7 @@ class Kernel:
             apart.append((target, source, self._pointwise or is_updated))
         if len(self._plans) >= MAX_SIGNATURES:
             self._plans.clear()
-        plan = self._plans[signature] = Plan(device, read, written, apart, self._reads_values)
+        plan = self._plans[key] = Plan(device, read, written, apart, self._reads_values)
         return plan
 
     def _device(self, named: dict[str, Any]) -> int:
@@ -338,9 +349,9 @@ class Kernel:
         for at in (*plan.written, *range(len(tensors), len(own))):
             uses.append((at, own[at], True, own[at].dtype in INDEX_TYPES and own[at].shape.numel() <= most))
         sizes = [(at, meta.shape) for at, meta in resized.items()]
-        return result, Shapes(
-            new, layouts, sizes, uses, work, model_flops, work.kind not in ("memory", "strided")
-        )
+        has_variants = work.kind not in ("memory", "strided")
+        is_flat = not made or len(made) == len(leaves(new))
+        return result, Shapes(new, layouts, sizes, own, uses, work, model_flops, has_variants, is_flat)
 
     # -- values --------------------------------------------------------------------------------
 
@@ -391,7 +402,9 @@ class Kernel:
                 tensor.resize_(copies[id(tensor)].shape).copy_(copies[id(tensor)])
             result = None if self._returned else map_tensors(lambda tensor: tensor.to(device), result)
         made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
-        spread_invented(accesses + [machine.access(tensor, True) for tensor in written + made])
+        accesses += [machine.access(tensor, True) for tensor in written + made]
+        if not all(access.exact for access in accesses):
+            mark_invented(accesses)
         return result
 
     def _work_of_inputs(self, named: dict[str, Any], tensors: list[Tensor]) -> Work | None:
@@ -451,13 +464,16 @@ class Kernel:
         A tensor that is updated in place keeps its values."""
         fills: list[Action] = []
         for output in outputs:
-            tensor, layout, block = output.tensor, output.layout, output.block
-            if block is None:
+            if (block := output.block) is None:
                 continue
             block.invented = True
             if block.written and not self._overwrites:
                 continue
-            constant = self._expected_value(call) if layout.is_inexact else self._constant(call, tensor)
+            tensor, layout = output.tensor, output.layout
+            if layout.is_inexact:
+                constant = self._expected_value(call) if self._random else 1
+            else:
+                constant = self._constant(call, tensor)
             if layout.item_bytes == 1 and not self._returned and layout.nbytes > self._machine.compute_bytes:
                 block.has_values = False  # or large masks and quantized weights would be kept and computed
             if not block.has_values:
@@ -468,7 +484,7 @@ class Kernel:
                     partial(placeholders.fill_indices, host_view(tensor), dim, call.args[0].size(dim))
                 )
             else:
-                fills.append(partial(placeholders.fill, shared_view(tensor), constant))
+                fills.append(partial(placeholders.fill, shared_view(tensor, layout), constant))
         return fills
 
     def _expected_value(self, call: Call) -> float:
@@ -517,10 +533,6 @@ def _resized_layout(tensor: Tensor, shape: torch.Size) -> Layout:
     return layout_of(torch.empty(shape, dtype=tensor.dtype, device="meta")).on(tensor.device)
 
 
-def _are_exact(accesses: list[Access]) -> bool:
-    return all(access.exact for access in accesses)
-
-
 def _written(accesses: list[Access]) -> list[Tensor]:
     return [access.tensor for access in accesses if access.writes]
 
@@ -534,9 +546,13 @@ def _run_all(actions: list[Action]) -> None:
         action()
 
 
-def _argument(tensor: Tensor, view: Callable[[Tensor], Tensor] = shared_view) -> Tensor:
+def _argument(tensor: Tensor, layout: Layout) -> Tensor:
     """Return a kernel's argument as a CPU tensor. A host tensor is copied, as CUDA passes it by value."""
-    return view(tensor) if tensor.is_cuda else tensor.clone()
+    return shared_view(tensor, layout) if layout.is_cuda else tensor.clone()
+
+
+def _own_view(tensor: Tensor, layout: Layout) -> Tensor:
+    return host_view(tensor) if layout.is_cuda else tensor.clone()
 
 
 def _mark_exact(filled: Access) -> None:
@@ -545,5 +561,9 @@ def _mark_exact(filled: Access) -> None:
         filled.block.invented = placeholders.is_inexact(filled.tensor) and not filled.has_values
 
 
-def _without_mask(index: Tensor | None) -> tuple[Tensor | None, ...]:
-    return index.nonzero().unbind(1) if index is not None and index.dtype == torch.bool else (index,)
+def _is_mask(index: Tensor | None) -> bool:
+    return index is not None and index.dtype == torch.bool
+
+
+def _without_mask(index: Any) -> Iterable[Tensor | None]:
+    return index.nonzero().unbind(1) if _is_mask(index) else (index,)

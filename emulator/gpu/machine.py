@@ -8,11 +8,10 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from types import FrameType
-from typing import Any
+from typing import Any, TypeAlias
 from weakref import WeakSet
 
 import msgspec
@@ -27,7 +26,7 @@ from .backend import Backend, Handlers
 from .in_flight import InFlight
 from .layouts import Layout, layout_of
 from .models import EXPERT_SKEW, Model, allowance_bytes, visible_gpus
-from .origins import in_backward, origin
+from .origins import Caller, in_backward, origin
 from .places import program_place
 from .races import Operation, Race
 from .streams import Action, Clock, Stream, Streams, join
@@ -47,6 +46,9 @@ _EXCLUDED = torch._C.DispatchKeySet(torch._C.DispatchKey.Python)
 for _name in _KEYS:
     _EXCLUDED = _EXCLUDED.add(getattr(torch._C.DispatchKey, _name))
 _shared_views: dict[tuple[Any, ...], Tensor] = {}
+# What a kernel does with a tensor: its position among the call's tensors, its layout, whether it is written,
+# and whether it holds indices, of which more are stored if they are computed from real values.
+Use: TypeAlias = tuple[int, Layout, bool, bool]
 
 
 class Unsupported(RuntimeError):
@@ -139,7 +141,7 @@ class Machine:
     fault:       if set, it is called before each kernel, to raise an error or to hang
     has_witnesses: whether large tensors have witnesses (``witnesses.py``)
     new_blocks:  during an update, the blocks that have got their first witness in it; otherwise None
-    kernel_frame: the outermost frame of the kernel that holds the lock, where searches of the stack begin
+    caller:      that of the outermost operator that holds the lock
     on_skip:     called with the name of each kernel whose results are placeholders
     on_substitute: called once for each part of the program that is not run as on a GPU; its arguments
                    describe that part and what runs instead
@@ -185,7 +187,7 @@ class Machine:
         self._warned: set[str] = set()
         self.in_flight = WeakSet[InFlight]()
         self.fault: Action | None = None
-        self.kernel_frame: FrameType | None = None
+        self.caller: Caller | None = None
         self.has_witnesses = False
         self.new_blocks: set[Block] | None = None
         self.expert_skew = EXPERT_SKEW
@@ -278,14 +280,14 @@ class Machine:
                 block.has_values, self._pinned[block.address] = True, block
                 return block.address
             device, capture = stream % MAX_DEVICES, self.capture and self.capturing(stream)
-            self.use(device)
             allocator = self.allocators[device]
-            if not allocator.peak_bytes:  # programs set these until their first allocation
-                self.set_limits()
+            if not allocator.peak_bytes or self.user_pid != self._pid:
+                self.use(device)
+                self.set_limits()  # Programs set these until their first allocation.
                 settings = os.getenv("PYTORCH_CUDA_ALLOC_CONF", "") + os.getenv("PYTORCH_ALLOC_CONF", "")
                 allocator.expandable = "expandable_segments:True" in settings
             reserved_bytes = allocator.peak_reserved_bytes
-            purpose = origin(size, self.kernel_frame)
+            purpose = origin(size, self.caller)
             try:
                 block = allocator.allocate(size, stream, capture.pool if capture else 0, purpose)
             except MemoryError as error:
@@ -317,11 +319,10 @@ class Machine:
                 self._events.pop(-address, None)
                 continue
             block = self._blocks.pop(address, None) or self._pinned.pop(address)
-            awaited = self._await_streams(block) if block.recorded_streams else None
-            owner = block.pool[0]
-            (self.pinned_memory if owner == HOST else self.allocators[owner % MAX_DEVICES]).free(
-                block, awaited
+            owner = (
+                self.pinned_memory if block.pool[0] == HOST else self.allocators[block.pool[0] % MAX_DEVICES]
             )
+            owner.free(block, self._await_streams(block) if block.recorded_streams else None)
 
     def _await_streams(self, block: Block) -> Clock:
         """Run and return the work for which ``record_stream`` holds a freed block back."""
@@ -359,29 +360,37 @@ class Machine:
             if block is not None and stream != block.pool[0] and stream not in block.recorded_streams:
                 block.recorded_streams += (stream,)
 
-    def access(
-        self, tensor: Tensor, writes: bool = False, exact: bool = False, layout: Layout | None = None
-    ) -> Access:
-        """Describe a read or write of ``tensor``. Raises RuntimeError if its memory has been freed.
+    def access(self, tensor: Tensor, writes: bool = False) -> Access:
+        """Describe a read or write of ``tensor``. Raises RuntimeError if its memory has been freed."""
+        return self.accesses((tensor,), ((0, layout_of(tensor), writes, False),))[0]
 
-        The first access to an allocation decides, by its size, whether the mock stores its data. ``exact``
-        says that real values are written, in which case a tensor of indices may be larger and still be
-        stored. Give the tensor's ``layout`` if you have it.
+    def accesses(self, tensors: Sequence[Tensor], uses: Iterable[Use]) -> list[Access]:
+        """Describe the ``uses`` of ``tensors``, of which the reads come first.
+
+        The first access to an allocation decides, by its size, whether the mock stores its data.
         """
-        layout = layout or layout_of(tensor)
-        address = tensor.data_ptr()
-        offset: Any = tensor.storage_offset()
+        found: list[Access] = []
+        for at, layout, writes, holds_indices in uses:
+            tensor = tensors[at]
+            address = tensor.data_ptr()
+            block = (layout.is_cuda and self._blocks.get(address)) or self._block_around(tensor, layout)
+            if block and block.has_values is None:
+                factor = 1 if layout.is_inexact else INTEGER_FACTOR
+                if holds_indices and all(access.writes or access.exact for access in found):
+                    factor = INDEX_FACTOR
+                block.dtype, block.has_values = layout.dtype, block.requested <= self.compute_bytes * factor
+            found.append(Access(tensor, layout, address, block, writes))
+        return found
+
+    def _block_around(self, tensor: Tensor, layout: Layout) -> Block | None:
         if not layout.nbytes:
-            block = None
-        elif not layout.is_cuda:
-            block = self._pinned_block(address)
-        elif (block := self._blocks.get(address - offset * layout.item_bytes if offset else address)) is None:
+            return None
+        if not layout.is_cuda:
+            return self._pinned_block(tensor.data_ptr())
+        offset: Any = tensor.storage_offset()
+        if (block := self._blocks.get(tensor.data_ptr() - offset * layout.item_bytes)) is None:
             raise RuntimeError(f"CUDA error: illegal memory access: {list(tensor.shape)} has no storage")
-        elif block.has_values is None:
-            block.dtype = layout.dtype
-            factor = INDEX_FACTOR if exact and layout.dtype in INDEX_TYPES else INTEGER_FACTOR
-            block.has_values = block.requested <= self.compute_bytes * (1 if layout.is_inexact else factor)
-        return Access(tensor, layout, address, block, writes)
+        return block
 
     # -- work ----------------------------------------------------------------------------------
 
@@ -397,20 +406,23 @@ class Machine:
         if self.recorder.active:
             work = work or Work(name, "memory", bytes=sum(distinct_bytes(each.tensor) for each in accesses))
             self.recorder.add_work(recording.LAUNCH, stream, work)
-        spread_invented(accesses)
-        if self.has_witnesses:
-            for access in accesses:
-                if access.writes and access.block is not None and not access.has_values:
-                    access.block.missed_writes += 1  # ``witnesses.follow`` takes that back
-        streams = self.streams
-        operation = Operation(name, program_place(self.kernel_frame), stream, streams.tick(stream))
-        for access in accesses if self._checks_races else ():
-            if (block := access.block) is not None:
+        streams, place = self.streams, self.caller.place if self.caller else program_place()
+        operation = Operation(name, place, stream, streams.tick(stream))
+        written, is_invented = [], False
+        for access in accesses:
+            if block := access.block:
+                if block.invented or not block.has_values:
+                    is_invented = True
                 if writes := access.writes:
-                    block.written = True
-                if races := block.history.access(operation, (access.address, access.layout, writes), streams):
-                    for race in races:
+                    written.append(block)
+                    if self.has_witnesses and not access.has_values:
+                        block.missed_writes += 1  # ``witnesses.follow`` takes that back
+                region = access.address, access.layout, writes
+                if self._checks_races and block.history.add(operation, region):
+                    for race in block.history.races(operation, region, streams):
                         self._report(race)
+        for block in written:  # Placeholders spread to all results.
+            block.written, block.invented = True, is_invented
 
     def as_hardware(self, damage: Action) -> None:
         """Run ``damage``, which corrupts GPU memory, with race detection off. It imitates a hardware fault,
@@ -424,10 +436,11 @@ class Machine:
 
     def count_flops(self, flops: int) -> None:
         """Add ``flops`` to the model's floating-point operations, from which MFU is computed."""
-        if (backward := in_backward()) or flops:
-            self.recorder.count_flops(flops, backward)
-        if backward:
+        if in_backward():
+            self.recorder.count_flops(flops, True)
             self.trend.backward_flops.add(flops)
+        elif flops:
+            self.recorder.count_flops(flops, False)
 
     def _report(self, race: Race) -> None:
         if self.is_withdrawn():
@@ -513,14 +526,6 @@ class Machine:
             self.recorder.add(action, stream, event)
 
 
-def spread_invented(accesses: Sequence[Access]) -> None:
-    """Mark an operation's outputs as holding placeholders, if it is skipped or reads placeholders."""
-    for access in accesses:
-        if (block := access.block) is not None and (block.invented or not block.has_values):
-            mark_invented(accesses)
-            return
-
-
 def mark_invented(accesses: Sequence[Access]) -> None:
     for access in accesses:
         if access.writes and access.block is not None:
@@ -533,14 +538,14 @@ def host_view(tensor: Tensor) -> Tensor:
     return view
 
 
-def shared_view(tensor: Tensor) -> Tensor:
+def shared_view(tensor: Tensor, layout: Layout) -> Tensor:
     """Return a ``host_view`` that other callers get too, so its shape and strides must stay as they are.
 
     It stays valid after a free, because the allocator never unmaps memory.
     """
-    if not tensor.is_cuda:
+    if not layout.is_cuda:
         return tensor
-    key = tensor.data_ptr(), tensor.storage_offset(), layout_of(tensor), tensor.is_conj(), tensor.is_neg()
+    key = tensor.data_ptr(), tensor.storage_offset(), layout, tensor.is_conj(), tensor.is_neg()
     if (view := _shared_views.get(key)) is None:
         if len(_shared_views) >= MAX_SHARED_VIEWS:
             _shared_views.clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -16,6 +17,8 @@ from .copies import copy
 from .cuda_module import refused
 from .kernel import Kernel
 from .machine import Machine, PlainTorch, stream_key
+from .origins import Caller
+from .places import program_place
 from .steps import Embedding
 
 IN_BACKEND = {"empty.memory_format", "empty_strided", "resize_", "set_.source_Storage_storage_offset"}
@@ -73,7 +76,11 @@ def register(machine: Machine) -> torch.library.Library:
 def _for_each(machine: Machine, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Run a foreach operator tensor by tensor, as the CPU does, but time it as CUDA's single kernel."""
     with machine.lock, PlainTorch(), machine.recorder.as_one_kernel(name):
-        return operator_named("aten", name).redispatch(CPU, *args, **kwargs)
+        outer, machine.caller = machine.caller, machine.caller or Caller(sys._getframe(), program_place())
+        try:
+            return operator_named("aten", name).redispatch(CPU, *args, **kwargs)
+        finally:
+            machine.caller = outer
 
 
 def _lazy_kernel(machine: Machine, name: str) -> Callable[..., Any]:

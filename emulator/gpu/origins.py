@@ -7,6 +7,7 @@ import sys
 from functools import cache, lru_cache
 from types import FrameType
 
+import msgspec
 import torch
 from torch._C import _current_graph_task_id
 
@@ -25,20 +26,36 @@ _MODULE_GLOBALS = vars(torch.nn.modules.module)
 _CALL_LINES = {line for *_, line in torch.nn.Module._wrapped_call_impl.__code__.co_lines()}
 
 
-def origin(size: int, start: FrameType | None) -> str:
+class Caller(msgspec.Struct, gc=False):
+    """The code that has called an operator. The kernels and allocations of that call share what is found out.
+
+    frame:  the mock's outermost frame, outside of which searches of the stack begin
+    place:  the program's line
+    """
+
+    frame: FrameType
+    place: str
+    purpose: str = ""
+
+
+def origin(size: int, caller: Caller | None) -> str:
     """Return a label that says what the running code allocates ``size`` bytes for.
 
-    The label comes from the call stack, outside the frame ``start`` or else from the caller. It names
-    the innermost caller that is either a ``torch.nn.Module`` of the program, or a part of torch that keeps
-    buffers. Parameters, gradients and the optimizer's state are labelled later, when an optimizer steps.
+    It names the innermost caller that is either a ``torch.nn.Module`` of the program, or a part of torch that
+    keeps buffers. Parameters, gradients and the optimizer's state are labelled when an optimizer steps.
     """
     if size < MIB:
         return SMALL
-    frame: FrameType | None = start.f_back if start else sys._getframe(1)
+    if caller is None:
+        return _owner(sys._getframe(1)) or f"tensors from {program_place()}"
+    caller.purpose = caller.purpose or _owner(caller.frame.f_back) or f"tensors from {caller.place}"
+    return caller.purpose
+
+
+def _owner(frame: FrameType | None) -> str:
     built_in = ""
     while frame is not None:
-        names = frame.f_globals
-        if names is not _MODULE_GLOBALS:
+        if (names := frame.f_globals) is not _MODULE_GLOBALS:
             if library := _library(names.get("__file__")):
                 return built_in or library
         elif frame.f_lineno in _CALL_LINES:
@@ -48,9 +65,7 @@ def origin(size: int, start: FrameType | None) -> str:
                 return label
             built_in = built_in or label
         frame = frame.f_back
-    if in_backward() and not built_in:
-        return "temporaries of the backward pass"
-    return built_in or f"tensors from {program_place(start)}"
+    return built_in or ("temporaries of the backward pass" if in_backward() else "")
 
 
 @lru_cache(1024)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeAlias
 
@@ -83,36 +82,34 @@ class History(msgspec.Struct, gc=False):
     freed: dict[Stream, tuple[int, int, Operation]] = {}
     live: dict[Stream, dict[Region, Operation]] = {}
 
-    def access(self, operation: Operation, region: Region, streams: Streams) -> Iterable[Race]:
-        """Record an access, and return the races that it is part of."""
-        own = operation.stream
-        if own in self.live:
-            accesses = self.live[own]
-            accesses.pop(region, None)
-            accesses[region] = operation
-            if len(accesses) > MAX_REGIONS:
-                del accesses[next(iter(accesses))]
+    def add(self, operation: Operation, region: Region) -> bool:
+        """Record an access. Return whether it may be in a race, because another stream has used the block."""
+        own, live = operation.stream, self.live
+        if own not in live:
+            live[own] = {region: operation}
         else:
-            self.live[own] = {region: operation}
-        has_others = len(self.live) > 1 or (region[2] and len(self.freed) > (own in self.freed))
-        return self._races(operation, region, streams) if has_others else ()
+            accesses = live[own]
+            if not accesses.pop(region, None) and len(accesses) == MAX_REGIONS:
+                del accesses[next(iter(accesses))]
+            accesses[region] = operation
+        return len(live) > 1 or (region[2] and len(self.freed) > (own in self.freed))
 
-    def _races(self, operation: Operation, region: Region, streams: Streams) -> Iterator[Race]:
-        own = operation.stream
+    def races(self, operation: Operation, region: Region, streams: Streams) -> list[Race]:
+        own, races = operation.stream, []
+        awaited, finished = streams.clocks[own], streams.finished
         for stream, accesses in self.live.items():
-            if stream != own:
-                ordered = streams.ordered_ticks(stream, own)
-                for other, earlier in reversed(accesses.items()):
-                    if earlier.tick <= ordered:
-                        break
-                    if _conflict(region, other):
-                        yield Race(earlier, operation, False)
-                        break
+            for other, earlier in reversed(accesses.items()) if stream != own else ():
+                if earlier.tick <= awaited.get(stream, 0) or earlier.tick <= finished.get(stream, 0):
+                    break
+                if _conflict(region, other):
+                    races.append(Race(earlier, operation, False))
+                    break
         address, layout, writes = region
         for stream, (start, end, earlier) in self.freed.items() if writes else ():
-            if stream != own and address < end and start < address + layout.span_bytes:
-                if earlier.tick > streams.ordered_ticks(stream, own):
-                    yield Race(earlier, operation, True)
+            if earlier.tick > awaited.get(stream, 0) and earlier.tick > finished.get(stream, 0):
+                if address < end and start < address + layout.span_bytes:
+                    races.append(Race(earlier, operation, True))
+        return races
 
     def free(self, start: int, end: int, awaited: Clock | None) -> None:
         """Note that the block's tensor was freed. The work that ``awaited`` covers ends before any reuse."""

@@ -28,7 +28,7 @@ class Streams:
 
     def __init__(self, seed: int | None = None) -> None:
         self.clocks: defaultdict[Stream, Clock] = defaultdict(dict)
-        self._finished: Clock = {}
+        self.finished: Clock = {}  # the work for which the host has waited
         self._random = None if seed is None else random.Random(seed)
         self._queues: dict[Stream, deque[tuple[Clock, Action]]] = {}
 
@@ -38,17 +38,13 @@ class Streams:
         clock[stream] = tick = clock.get(stream, 0) + 1
         return tick
 
-    def ordered_ticks(self, earlier: Stream, later: Stream) -> int:
-        """Return how many operations on stream ``earlier`` must end before the next on ``later`` begins."""
-        return max(self.clocks[later].get(earlier, 0), self._finished.get(earlier, 0))
-
     def wait(self, stream: Stream, clock: Clock) -> None:
         join(self.clocks[stream], clock)
 
     def synchronize(self, clock: Clock) -> None:
         """Make the host wait for all GPU work that the vector clock ``clock`` covers."""
         self.execute(clock)
-        join(self._finished, clock)
+        join(self.finished, clock)
 
     def submit(self, stream: Stream, action: Action) -> None:
         """Run the stream's newest operation now, or queue it if streams are interleaved at random."""

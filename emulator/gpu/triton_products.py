@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from .calls import Call, leaves, map_tensors
+from .calls import leaves, map_tensors, signature
 from .workloads import guessed_product_flops
 
 MOST_ACCESSES = 100_000  # of one program, which may otherwise wait for ever for a lock that reads as zero
@@ -37,7 +37,7 @@ def launch_flops(
         return 0
     if has_descriptor(args, kwargs):
         return guessed_product_flops(tensors)  # The interpreter would copy the tensor of a descriptor.
-    key = kernel.fn, repr(Call(args, kwargs).signature(False)[0]), None if callable(grid) else tuple(grid)
+    key = kernel.fn, repr(signature(args, kwargs, False)[0]), None if callable(grid) else tuple(grid)
     if key not in _counted:
         if len(_counted) >= MAX_SIGNATURES:
             _counted.clear()

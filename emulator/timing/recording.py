@@ -108,7 +108,7 @@ class Recorder:
 
     def add(self, action: int, stream: int, number: int = 0) -> None:
         """Append an entry to the recording, or to the CUDA graph that is being captured."""
-        if threading.get_ident() in self._unrecorded_threads:
+        if self._unrecorded_threads and threading.get_ident() in self._unrecorded_threads:
             return
         if self.captured is not None:
             self.captured.append((REPLAY if action == LAUNCH else action, stream, number))

@@ -9,6 +9,8 @@ import io
 import itertools
 import os
 import re
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import torch
@@ -180,6 +182,33 @@ def case_the_profiler_sees_the_collectives_of_nccl():
         group.allreduce([torch.ones(3, device="cuda")]).wait()
     events = [event for event in profiler.function_events if event.name.startswith("nccl:")]
     assert [(event.name, event.input_shapes) for event in events] == [("nccl:all_reduce", [[3]])]
+
+
+def case_the_pollers_of_a_group_preempt_no_thread_and_the_program_keeps_its_policy():
+    store, usual = dist.HashStore(), os.sched_getscheduler(0)
+    with ThreadPoolExecutor(1) as other:
+        groups = other.submit(dist.ProcessGroupNCCL, store, 1, 2), dist.ProcessGroupNCCL(store, 0, 2)
+    tasks = Path("/proc/self/task").iterdir()
+    pollers = [int(task.name) for task in tasks if (task / "comm").read_text().startswith("gloo_tcp")]
+    assert [os.sched_getscheduler(poller) for poller in pollers] == [os.SCHED_BATCH] * len(groups)
+    assert os.sched_getscheduler(0) == usual
+
+
+def case_a_repeated_operator_follows_the_types_and_lists_of_its_own_call():
+    calls = (
+        *(lambda x, n=n: x * n for n in (True, 1, 1.0)),
+        *(lambda x, n=n: torch.remainder(x.long(), n) for n in (2, 2.0, 3)),
+        *(lambda x, dims=dims: x.sum(dims) for dims in ([0], [1], [0, 1])),
+        lambda x: torch.cat([x, x[:1]]),
+        lambda x: torch.cat([x[:1], x], 0),
+        lambda x: x[x],
+        lambda x: x[x[:, 0]],
+        lambda x: x[x[:, 0].long()],
+        lambda x: torch.max(x.long(), 0, out=(x.long()[0], x.long()[1]))[1],
+    )
+    mask = torch.tensor([[True, False, True], [False, True, True]])
+    for call in calls * 2:
+        assert_close(call(mask.cuda()).cpu(), call(mask))
 
 
 def case_a_rank_can_send_to_itself():
