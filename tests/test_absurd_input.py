@@ -22,11 +22,13 @@ MANY = 10**9
 QUICK = {
     "launch --replicas 65537 -- none.py": "65537 is not in the range 1<=x<=65536",
     "launch --replicas 2:65537 -- none.py": "65537 is not in the range 1<=x<=65536",
-    "launch --ranks 16777217 --ranks-per-node 1": "16777217 ranks are too many: a job has at most 16,777,216",
+    "launch --replicas 2 --ranks 8388609 --ranks-per-node 1": "2 x 8388609 ranks are too many: a job has at",
     "launch --replicas 2 --ranks 513 -- none.py": "1,026 ranks are too many for one host: give a --ranks-per",
     "launch --ranks 1025 --ranks-per-node 1025": "1,025 ranks are too many for one host",
     "launch --rest nan -- none.py": "'--rest': nan is no number",
     "launch --rest inf -- none.py": "'--rest': inf is not in the range",
+    "run --mock-gpu h100 --replicas 257 -- none.py": "257 is not in the range 1<=x<=256",
+    f"run --mock-gpu h100 --tokens {2**63} -- none.py": f"{2**63} is not in the range",
     "status none --every nan": "'--every': nan is no number",
     "crashtest --patience inf -- none.py": "'--patience': inf is not in the range",
     "crashtest --faults deep -- train.py": "deep: not JSON: nested too deep; write",
@@ -45,6 +47,7 @@ QUICK = {
     "validate sparse": "more than 1 MiB); name a YAML file that is smaller",
     "validate job.yaml --set failures.trace=rows": "5,000,002 lines or JSON objects; keep at most 5,000,000",
     "validate job.yaml --set failures.trace=sparse": "more than 128 MiB); name a log of failures that is",
+    "validate job.yaml --set failures.trace=wide": "a line has more than 1,000,000 characters; name a",
     "fuzz --replay sparse": "more than 1 MiB); name a case.json that is smaller",
     "conformance matrix sparse": "more than 64 MiB; name a conformance report",
     "status nested": "nested too deeply; use",
@@ -52,7 +55,7 @@ QUICK = {
 # These would fill the memory.
 CAPPED = {
     f"launch --replicas {MANY} -- none.py": f"{MANY} is not in the range",
-    f"launch --nproc-per-node {MANY} none.py": f"{MANY} ranks are too many",
+    f"launch --nproc-per-node {MANY} none.py": f"{MANY} is not in the range",
     f"run --mock-gpu h100:8 --replicas 2 --ranks {MANY} -- train.py": f"{MANY} ranks are too many",
     f"run --mock-gpu h100:8 --fold --ranks {MANY} -- train.py": f"{MANY} ranks are too many",
     "run --mock-gpu h100 --calibrate huge -- train.py": "more than 1,024 MiB",
@@ -91,6 +94,7 @@ def test_input_beyond_each_limit_is_refused_with_its_value_and_a_remedy(folder, 
     Path("rows").write_text("time,host,cause\n" + "\n" * 5_000_001)
     pause = '{"kind": "pause", "at": 1, "rank": [0, 0], "duration": 1e-300}'
     Path("brief").write_text(f'{{"schema": 1, "faults": [{pause}]}}')
+    Path("wide").write_text("time,host,cause\n" + "," * 1_000_001)
     Path("nested").mkdir()
     for name in ("report.json", "connect.json"):
         Path("nested", name).write_text(f'{{"points": {deep}}}')

@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ftruntime.protocol.sizes import MOST_LINE_CHARACTERS
+
 from ..cause_names import EFFECTS, NEED_REPAIR, UNKNOWN, Effect, Reading, read_cause
 from ..errors import ScheduleError, shown
 from . import kernel_log, kubernetes, slurm, slurm_nodes
@@ -168,6 +170,8 @@ def _parse(text: str, hints: Hints, row_filter: RowFilter) -> _Log:
     """Recognise the format, and return the rows that pass the filter. Raises ScheduleError."""
     if (found := objects(text)) is not None:
         return _from_objects(found, hints, row_filter)
+    if re.search(rf"^.{{{MOST_LINE_CHARACTERS}}}.", text, re.MULTILINE):
+        raise ScheduleError(f"a line has more than {MOST_LINE_CHARACTERS:,} characters; name {FORMATS}")
     if table := find_table(text, slurm_nodes.TABLE):
         return _from_node_events(table, hints, row_filter)
     if table := find_table(text, header_names(hints.columns)):

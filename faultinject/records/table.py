@@ -5,7 +5,6 @@ from __future__ import annotations
 import bz2
 import csv
 import gzip
-import io
 import lzma
 import re
 from collections.abc import Iterator, Sequence
@@ -154,7 +153,7 @@ def _split(line: str, separator: str) -> list[str]:
 
 def _separated(text: str, separator: str, first: int) -> Iterator[tuple[int, Cells]]:
     """Yield the rows of a text that begins with its header, on line ``first``. Raises ScheduleError."""
-    lines = list(io.StringIO(text, newline=""))
+    lines = re.findall(r"[^\r\n]*(?:\r\n?|\n)|.+", text)  # a StringIO takes four bytes a character
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
     begin = 0  # the index of the row's first line
     try:

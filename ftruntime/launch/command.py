@@ -18,7 +18,7 @@ from ftruntime.command_line import Amount
 from ftruntime.observe import echo, log_as, say, say_error
 from ftruntime.observe.stderr import never_blocking
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.sizes import MOST_PROCESSES, MOST_REPLICAS, refusal_of_size
+from ftruntime.protocol.sizes import MOST_PROCESSES, MOST_RANKS, MOST_REPLICAS, refusal_of_size
 from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
@@ -108,7 +108,7 @@ class LaunchCommand(click.Command):
     help="Replicas of the job, which multiply its batch. Without it, a stored job keeps its number. "
     "With MIN:MAX, as many as there are hosts for, with the batch of MAX.",
 )
-@click.option("--ranks", type=click.IntRange(1), default=Options.ranks, help="Ranks per replica.")
+@click.option("--ranks", type=click.IntRange(1, MOST_RANKS), default=Options.ranks, help="Ranks per replica.")
 @click.option(
     "--folder",
     type=click.Path(path_type=Path),

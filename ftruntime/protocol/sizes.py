@@ -18,6 +18,7 @@ MOST_SETTINGS_MIB: Final = 1  # a file that is typed
 MOST_FILE_MIB: Final = 64  # a schedule or a report
 MOST_LOG_MIB: Final = 128  # a log of failures
 MOST_TRACE_MIB: Final = 1024  # a profiler's trace
+MOST_LINE_CHARACTERS: Final = 1_000_000  # in a log that is not JSON
 MOST_ROWS: Final = 5_000_000  # lines or JSON objects, each of which takes memory even if it is empty
 
 

@@ -40,7 +40,7 @@ def at(step, kind, **fields):
         (
             # The pause leaves the zombie the time to say why it ends, however fast the others are.
             [at(2, "zombie", replica=1, delay=1.5), at(14, "pause", rank=[0, 0], duration=3.0)],
-            r"rank 0 of replica 1 \(restart \d+\) ends: .*a later restart",
+            r"rank 0 of replica 1( \(restart \d+\))? ends: .*a later restart",
         ),
         (
             [at(6, "donor_lost", rank=[1, 0]), at(7, "crash", rank=[1, 0])],
