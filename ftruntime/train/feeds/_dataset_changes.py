@@ -59,7 +59,7 @@ class DatasetChanges:
 
     @contextmanager
     def trial(self) -> Iterator[None]:
-        """Undo the block's assignments if it raises, since the tried epoch will be listed again."""
+        """Undo the block's changes if it raises, since the tried epoch will be listed again."""
         undo = self.undoing()
         try:
             yield
@@ -68,32 +68,54 @@ class DatasetChanges:
             raise
 
     def undoing(self) -> Callable[[], None]:
-        """Return a function that takes back what is assigned from now on."""
-        before, noted = _attributes_in(self._dataset), (set(self._assigned), self._can_mark)
+        """Return a function that takes back what is changed from now on, as far as ``listing`` sees it."""
+        values = [self._dataset, *_attributes_in(self._dataset).values()]
+        owners = [*values, *(entry for value in values for entry in _entries_of(value))]
+        parts = [*values, *map(_variables_of, owners)]
+        saved = [(part, content) for part in parts if (content := _content_of(part)) is not None]
+        noted = set(self._assigned), self._can_mark
 
         def undo() -> None:
-            now = _attributes_in(self._dataset)
-            for name, value in now.items():
-                path, _, attribute = name.rpartition(".")
-                is_own = not path or now[path] is before.get(path)  # and not of an object that goes itself
-                held = vars(now[path] if path else self._dataset)
-                if is_own and name not in before:
-                    held.pop(attribute, None)
-                elif is_own and value is not before[name]:
-                    held[attribute] = before[name]
+            for part, content in saved:
+                _put_back(part, content)
             self._assigned, self._can_mark = noted
 
         return undo
 
 
+def _content_of(part: Any) -> Any:
+    """Return a shallow copy of a dict, a list or an array of indices, and None for anything else."""
+    if issubclass(type(part), dict):
+        return dict(dict.items(part))
+    is_array = type(part) is np.ndarray and part.ndim == 1 and part.dtype.kind in "iu"
+    return part.copy() if is_array or type(part) is list else None
+
+
+def _put_back(part: Any, content: Any) -> None:
+    """Write only what differs, since an array may be read-only, and other threads may use a dict."""
+    if isinstance(content, dict):
+        for key in dict.keys(part) - content.keys():
+            del part[key]
+        for key, value in content.items():
+            if key not in part or dict.get(part, key) is not value:
+                part[key] = value
+    elif isinstance(content, list) or not np.array_equal(part, content):
+        part[:] = content
+
+
+def _variables_of(owner: Any) -> Any:
+    with suppress(AttributeError):
+        return None if isinstance(owner, ModuleType) else object.__getattribute__(owner, "__dict__")
+    return None
+
+
 def _attributes_in(owner: Any, depth: int = _DEPTH) -> dict[str, Any]:
     """Return the attributes of ``owner``, and of the objects in these, by their dotted names."""
     found: dict[str, Any] = {}
-    with suppress(AttributeError):
-        for name, value in list(object.__getattribute__(owner, "__dict__").items()):
-            found[name] = value
-            if depth and not isinstance(value, ModuleType):
-                found |= {f"{name}.{inner}": one for inner, one in _attributes_in(value, depth - 1).items()}
+    for name, value in list((_variables_of(owner) or {}).items()):
+        found[name] = value
+        if depth:
+            found |= {f"{name}.{inner}": one for inner, one in _attributes_in(value, depth - 1).items()}
     return found
 
 

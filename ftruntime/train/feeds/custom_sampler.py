@@ -171,12 +171,14 @@ class ReplayedOrder:
     def total(self, epochs: int, trained: int = 0) -> int:
         """Return the length of the first ``epochs`` epochs. It lists them all, unless a mark among the
         ``trained`` samples is confirmed."""
+        undo = self._changes.undoing()  # or the first epoch would have what the last one sets
         mark = self.marks.before(trained, epochs) if self.marks is not None and trained else None
         cursor, progress = (mark and self._after(mark)) or _Cursor(self._copy(self._unused)), Progress()
         while cursor.epoch < epochs:
             progress.report(f"counting the samples of {self._kind}: epoch {cursor.epoch} of {epochs}")
             self._next(cursor)
-        self._cursors, self._epochs = [], []  # listing may have changed the dataset, and must do so again
+        undo()
+        self._cursors, self._epochs = [], []  # listing may change the dataset, and must do so again
         return cursor.start
 
     def planned(self, epochs: int) -> int:
