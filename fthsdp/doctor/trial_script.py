@@ -47,6 +47,7 @@ def main(results: Path, steps: int) -> None:
         data=data,
         batch="constant",
         after_update=lambda update: replicas.append(update.replicas),
+        may_reset=["replicas"],  # each life counts its own steps
         config={"timeouts": TIMEOUTS, "stragglers": "ignore"},
     )
     for step in job.steps(until=steps or 1_000_000):
