@@ -20,11 +20,12 @@ class Counts:
     def __init__(self, trainer: Any, totals: dict[str, Any]) -> None:
         self._trainer = trainer
         self._totals = totals
+        self._size = job_size()
 
     @contextmanager
     def microbatch(self, step: Step, inputs: Any) -> Iterator[None]:
         """Count the microbatch that the block trains."""
-        before, size = getattr(self._trainer, COUNTER, 0), job_size()
+        before, size = getattr(self._trainer, COUNTER, 0), self._size
         yield
         tokens = (getattr(self._trainer, COUNTER, 0) - before) * size.replicas / size.data_ranks
         step.log(1.0, **{FLOS: float(self._trainer.floating_point_ops(inputs)), TOKENS: tokens})
