@@ -7,6 +7,7 @@ slots are registered with nixl as host memory, since that is what backs a mock G
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections import defaultdict, deque
@@ -21,7 +22,7 @@ from ftruntime.ftar.device.engine import Engine
 from ftruntime.ftar.device.processor import CpuStream
 from ftruntime.ftar.device.stream import CudaStream, Stream
 from ftruntime.ftar.native.loop import NativeLoop
-from ftruntime.ftar.transport.nixl_wire import NixlWire
+from ftruntime.ftar.transport.nixl_wire import NixlWire, c_library
 from ftruntime.ftar.transport.wire import Heard, Wire, WireEvent
 from ftruntime.protocol.ids import MemberId
 
@@ -29,6 +30,14 @@ from ..gpu.machine import Machine, host_view
 
 OWN_ARGUMENT = 5  # of ``kernels.reduce_bucket``
 KEPT_ARGUMENT = 6
+
+
+def import_transport() -> None:
+    """Import the rest of FTAR, and nixl, in a process whose forks would each do that."""
+    from ftruntime.ftar import communicator, verified  # noqa: F401
+
+    with contextlib.suppress(Exception):  # a rank will meet the same error, and report it
+        c_library()
 
 
 class MockPlatform(Platform):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import contextlib
 import functools
 import os
 import sys
@@ -37,12 +36,9 @@ def import_for_mock_gpus() -> None:
     from emulator import gpu  # noqa: F401
 
     if _has_ftar():
-        from emulator.rehearsal import mock_ftar  # noqa: F401
-        from ftruntime.ftar import communicator  # noqa: F401
-        from ftruntime.ftar.transport import nixl_wire
+        from emulator.rehearsal.mock_ftar import import_transport
 
-        with contextlib.suppress(Exception):  # a rank will meet the same error, and report it
-            nixl_wire.c_library()
+        import_transport()
 
 
 def _has_ftar() -> bool:
