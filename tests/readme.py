@@ -12,9 +12,8 @@ from pathlib import Path
 
 README = Path(__file__).resolve().parents[1] / "README.md"
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.M | re.S)
-# A terminal shows no lines of progress, and only a first run compiles. Timing decides whether the faults
-# leave enough steps to predict one.
-PASSING = re.compile(r".* progress: |.*[Cc]ompiling|dry run: too few steps had all replicas")
+# A terminal shows no lines of progress, and only a first run compiles.
+PASSING = re.compile(r".* progress: |.*[Cc]ompiling")
 # What depends on timing, on the machine, or on the extras that are installed.
 VARYING = {
     r"^ *\d+ s  ": "",

@@ -32,6 +32,8 @@ class UsualSteps:
         if work.is_ordered and not self._has_joined:
             self._has_joined = True
             self._machine.end_part(is_usual=True)
+            with self._machine.lock:  # the start and the warm-up are no part of the first step
+                self._machine.recorder.drop_unsettled()
         self._passes[work.purpose] += 1
         self._had_all &= work.plan is None or len(work.plan.contributors) == self._replicas
 
@@ -43,7 +45,7 @@ class UsualSteps:
         with self._machine.lock:
             self._machine.recorder.settle(is_usual)
         self._machine.end_part(is_usual)
-        self._is_first &= not is_usual
+        self._is_first = False
         self._has_joined = True
         self._passes.clear()
         self._had_all = True

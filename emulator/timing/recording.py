@@ -105,6 +105,7 @@ class Recorder:
         self.dropped_steps = 0
         self._settled = _Settled(0, 0, (0, 0, 0))
         self._dropped_totals: tuple[int, ...] = (0, 0, 0)
+        self._first_amounts = Counter[str]()  # of the first step, if that was a usual one
 
     def add(self, action: int, stream: int, number: int = 0) -> None:
         """Append an entry to the recording, or to the CUDA graph that is being captured."""
@@ -201,12 +202,15 @@ class Recorder:
 
     def settle(self, keep: bool) -> None:
         """Keep or drop all that was recorded since the last call. Call it after each update. The kept steps
-        then follow each other in the recording, as if there had been no others."""
+        then follow each other in the recording, as if there had been no others. The first step always stays,
+        because it is never timed: its end is where the timing begins."""
         if not self.active:
             return
-        if not keep:
-            self.dropped_steps += 1
-            self._drop_unsettled()
+        self.dropped_steps += not keep
+        if self._steps and not self._settled.steps:
+            self._first_amounts = self._amounts() if keep else Counter()
+        elif not keep:
+            self.drop_unsettled()
             return
         self._settled = _Settled(len(self._entries), len(self._steps), self._totals())
         if self._most_steps() >= MAX_STEPS:
@@ -217,10 +221,17 @@ class Recorder:
         tokens = self._tokens[max(self._tokens, default=0)]  # smaller tables hold positions or types
         return tuple(map(sub, (tokens, self.forward_flops, self.backward_flops), self._dropped_totals))
 
+    def _amounts(self) -> Counter[str]:
+        """Return the FLOPs and bytes of each kind of recorded work."""
+        works, amounts = list(self._works), Counter[str]()
+        for work in (works[number] for action, _, number in self._entries if action in (LAUNCH, REPLAY)):
+            amounts[work.kind] += work.flops + work.bytes
+        return amounts
+
     def _most_steps(self) -> int:
         return max(Counter(step.optimizer for step in self._steps).values(), default=0)
 
-    def _drop_unsettled(self) -> None:
+    def drop_unsettled(self) -> None:
         entries, steps, totals = self._settled
         del self._entries[entries:], self._steps[steps:]
         self._dropped_totals = tuple(map(add, self._dropped_totals, map(sub, self._totals(), totals)))
@@ -232,9 +243,11 @@ class Recorder:
     def take(self, job: str, rank: int) -> Recording:
         """Stop recording, and return the recorded GPU operations. A second call returns none."""
         if self.is_provisional:
-            self._drop_unsettled()
+            self.drop_unsettled()
         if self.dropped_steps and self._most_steps() < MIN_STEPS_IF_DROPPED:
-            self._entries, self._steps = [], []
+            # A second step with no more work of any kind than the first has no save and no evaluation.
+            if not Counter[str]() < self._amounts() - self._first_amounts <= self._first_amounts:
+                self._entries, self._steps = [], []
         recording = Recording(job, rank, list(self._works), self._entries, self._steps)
         self.active = False
         self._entries = []

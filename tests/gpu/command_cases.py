@@ -226,7 +226,7 @@ def case_the_figures_agree_with_and_without_faults_across_seeds_and_with_fold():
         assert outside_faults == usual and summary["caveats"] == healthy["caveats"]
         for key in planned.keys() - {"timeout_factor", "problem", "model", "steps", "warnings"}:
             tolerance = 0.1 if key == "host_needed_bytes" else 0.01  # it has the process's own memory
-            assert planning[key] == pytest.approx(planned[key], rel=tolerance), (options, key)
+            assert planning[key] == (planned[key] and pytest.approx(planned[key], tolerance)), (options, key)
         assert planning["model"] == planned["model"]
         # A survivor holds gradients during its second microbatch, and that must fit too.
         taken = healthy["memory"]["spare_bytes"] - summary["memory"]["spare_bytes"]
@@ -240,11 +240,11 @@ def planning_of(options, program, *faults):
 
 
 def case_a_dry_run_whose_faults_leave_no_healthy_step_gives_all_that_a_forecast_needs():
-    retries = ({"kind": "nan_gradient", "rank": [0, 0], "step": n, "phase": "forward"} for n in (1, 2))
-    planning = planning_of("--replicas 2 --ranks 2 --faults faults.json", "ddp 4", *retries)
+    crash = {"kind": "crash", "rank": [1, 0], "step": 0, "point": "compute.launch"}  # it is back for step 2
+    planning = planning_of("--replicas 2 --ranks 2 --faults faults.json", "ddp 3", crash)
     assert "running again without faults" in Path("output").read_text() and planning.step_seconds
     assert (planning.model.parameters, planning.model.trained_parameters) == (3_000_000, 2_000_000)
-    assert planning.model.state_bytes == planning.state_bytes and planning.steps == 4
+    assert planning.model.state_bytes == planning.state_bytes and planning.steps == 3
     assert planning.needed_bytes > planning.peak_bytes and planning.host_needed_bytes > 4 * GIB
     (pause,) = planning.pauses
     assert pause.every_steps == 500 and 0.5 < 100 * 2 * 16384**3 / 989e12 / pause.seconds < 1

@@ -152,26 +152,39 @@ def test_the_typical_step_is_no_evaluation_and_spans_all_optimizers():
     assert len(recording.steps) < 2 * r.MAX_STEPS and step_seconds([recording], PLAIN) == 2
 
 
-@pytest.mark.parametrize("pattern", ["......", "xx...", ".xxxxxxxx..", ".x.x.x.x.x.x.x.", ".xx.", "x..xx"])
-def test_steps_that_a_fault_has_changed_leave_no_trace_in_the_recording(pattern):
-    def of(steps):
-        recorder = r.Recorder()
-        recorder.is_provisional = True
-        for step in (*steps, "unfinished"):
-            for _ in range(1 if step == "." else 2):
-                recorder.add_work(r.LAUNCH, 0, kernel(1))
-                recorder.count_flops(5, backward=False)
-                recorder.count_tokens(7, vocabulary=9)
-            for optimizer in (0, 1):
-                recorder.optimizer_stepped(0, optimizer)
-            if step != "unfinished":
-                recorder.settle(step == ".")
-        return recorder.take("", 0)
+def recording_of(steps):
+    """Record steps that are usual (.), usual with an evaluation (e), or changed by a fault (x)."""
+    recorder = r.Recorder()
+    recorder.is_provisional = True
+    for step in (*steps, "unfinished"):
+        for _ in range(1 if step in ".e" else 2):
+            recorder.add_work(r.LAUNCH, 0, kernel(1))
+            recorder.count_flops(5, backward=False)
+            recorder.count_tokens(7, vocabulary=9)
+        if step == "e":
+            recorder.add_work(r.LAUNCH, 0, kernel(9))
+        for optimizer in (0, 1):
+            recorder.optimizer_stepped(0, optimizer)
+        if step != "unfinished":
+            recorder.settle(step != "x")
+    return recorder.take("", 0)
 
+
+@pytest.mark.parametrize("pattern", ["......", ".xxxxxxxx..", ".x.x.x.x.x.x.x.", ".xx."])
+def test_steps_that_a_fault_has_changed_leave_no_trace_in_the_recording(pattern):
     usual = min(pattern.count("."), r.MAX_STEPS)
-    recording = of(pattern)
-    assert len(recording.steps) == (2 * usual if usual >= 3 else 0)
-    assert usual < 3 or recording == of("." * usual)
+    recording = recording_of(pattern)
+    assert len(recording.steps) == 2 * usual and recording == recording_of("." * usual)
+
+
+@pytest.mark.parametrize("pattern", ["xx...", "x..xx", "xxxx.xx.", "xex.", "x.xe", "ex."])
+def test_a_first_step_only_begins_the_timing_and_the_shorter_of_two_others_counts(pattern):
+    assert step_seconds([recording_of(pattern)], PLAIN) == step_seconds([recording_of("...")], PLAIN)
+
+
+@pytest.mark.parametrize("pattern", ["x", "x.", "xx.xx", ".xx", ".xxe"])
+def test_a_lone_step_that_may_have_an_evaluation_is_not_timed(pattern):
+    assert not recording_of(pattern).steps
 
 
 def test_only_one_job_and_its_distinct_ranks_are_replayed():
