@@ -17,8 +17,8 @@ from ftruntime.checkpoints.runs import origin_of
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.observe.stderr import plain
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.resume.choice import Start, choose
-from ftruntime.resume.first_checkpoint import launch_facts
+from ftruntime.resume.choice import branched
+from ftruntime.resume.first_checkpoint import find
 
 EXAMPLES = """\b
 Examples:
@@ -71,9 +71,9 @@ def _next_start(where: Path, place: Path) -> str:
     """Say which checkpoint a launch in the run's folder would take, or one that names ``place``."""
     try:
         if where != place:
-            choice = choose(*launch_facts(where, place))
+            choice = find(where, place)
         else:
-            choice = choose(Start(given=[job for job in stored_jobs(place, {}) if job.saved]), [])
+            choice = branched([job for job in stored_jobs(place, {}) if job.saved])
     except (OSError, BadCheckpoint, ConfigError) as error:
         return str(error)
     return f"the job's newest checkpoint is {choice.checkpoint}" if choice.checkpoint else choice.message

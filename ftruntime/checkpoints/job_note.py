@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import enum
 import time
-from collections.abc import Mapping
-from typing import Final, Literal, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -27,7 +27,15 @@ OUTPUT_DIR: Final = "output_dir"
 EXPORT: Final = "resume_from_checkpoint"
 UNSTEADY: Final = "the schedule's repeatability"  # a setting if it has none, as when it reads the clock
 DAY_S: Final = 86_400
-MOST_STAGES: Final = 64  # of one job; a date in its arguments makes one of each requeue
+MOST_EARLIER: Final = (
+    64  # stages or attempts of one job; a date in its arguments makes a stage of each requeue
+)
+T = TypeVar("T")
+
+
+def latest(history: Iterable[T]) -> tuple[T, ...]:
+    """Return what a note keeps of the stages or attempts that a job has had."""
+    return tuple(history)[-MOST_EARLIER:]
 
 
 class Description(msgspec.Struct, frozen=True):
@@ -106,7 +114,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     A launcher fills ``host`` to ``variables``, with checksums for what may hold secrets, and ``stages``, the
     commands that have run the job before. Other jobs have:
 
-    attempts:  for each Slurm job or torchrun agent that may restart the job, the attempt that last ran it
+    attempts:  for each Slurm job or torchrun agent that has run the job, its last attempt to do so
     process:   names the process that has made the job. One that continues it takes that name over
     loop:      whether the training loop has ``ended``, and was then ``followed`` by another Trainer
     key:       ``Job.key``; "" for a job of release 0.4, which derives it from its initial state
@@ -147,7 +155,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     def after(self, former: JobNote) -> JobNote:
         """Return this note of a launch that continues ``former``. A new pod may run any of its stages."""
         stages = dict.fromkeys([*former.stages, *self.stages, former.stage])
-        return replace(self, stages=tuple(one for one in stages if one != self.stage)[-MOST_STAGES:])
+        return replace(self, stages=latest(one for one in stages if one != self.stage))
 
     def has_variables_of(self, other: JobNote) -> bool:
         return not differing(dict(self.variables), dict(other.variables))

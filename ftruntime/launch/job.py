@@ -53,12 +53,11 @@ from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.protocol.store import View
-from ftruntime.resume.choice import choose
 from ftruntime.resume.first_checkpoint import (
+    find,
     first_checkpoint,
     forget_lost_store,
     has_run,
-    launch_facts,
     loses_nothing,
     names_newest,
     refuse_live_folder,
@@ -775,7 +774,7 @@ def _stored_replicas(options: Options, checkpoints: Path) -> int:
     if not is_plain and (noted := noted_config(options.folder / "journals")):
         return noted.replicas
     with contextlib.suppress(BadCheckpoint):  # its ranks report that
-        last = choose(*launch_facts(options.folder, checkpoints)).checkpoint
+        last = find(options.folder, checkpoints).checkpoint
         run = run_of(location(last)) if last else None
         # The default folder may hold another script's job, which is nothing to a script without a Trainer.
         if run and (not is_plain or (run.program and run.program.main == Path(options.command[0]).name)):

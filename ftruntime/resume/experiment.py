@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import re
@@ -11,12 +12,22 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints.inventory import READ_VARIABLE, variable_digests
-from ftruntime.checkpoints.job_note import ARGUMENTS, VARIABLE
-from ftruntime.protocol.description import Program, differing
+from ftruntime.checkpoints.job_note import (
+    ARGUMENTS,
+    EXPORT,
+    OUTPUT_DIR,
+    RANKS,
+    SEED,
+    VARIABLE,
+    WEIGHTS,
+    Description,
+)
+from ftruntime.protocol.description import CHOSEN_SEED, Program, differing
 from ftruntime.protocol.redaction import digested
 
-from .table import Change
+from .table import Case, Change, State, changes_in
 
+SLURM_JOB: Final = "Slurm job"
 MOST_FILE_BYTES: Final = 1 << 20
 # Most other JSON files hold results or progress, which change while the experiment stays.
 SETTINGS_NAME: Final = re.compile(
@@ -45,6 +56,14 @@ _NAMED_NUMBER: Final = re.compile(rb"""\b(\w+)["']?(?: *(?:: int )?[:=] *|, type
 
 def digest(content: bytes) -> str:
     return hashlib.blake2b(content, digest_size=4).hexdigest()
+
+
+def small_file(path: Path) -> bytes | None:
+    """Return the content of a file that may be a part of an experiment, unless it is unreadable or large."""
+    with contextlib.suppress(OSError, ValueError):
+        if path.is_file() and path.stat().st_size <= MOST_FILE_BYTES:
+            return path.read_bytes()
+    return None
 
 
 def digests_of_file(content: bytes) -> str:
@@ -84,7 +103,31 @@ def named_settings(sources: Collection[bytes], home: Path) -> Iterator[Path]:
 def slurm_attempt() -> dict[str, str]:
     """Return this process's Slurm job, with its count of requeues."""
     job = os.environ.get("SLURM_CLUSTER_NAME"), os.environ.get("SLURM_JOB_ID")
-    return {f"Slurm job {job}": str(int(os.environ.get("SLURM_RESTART_COUNT") or 0))} if job[1] else {}
+    return {f"{SLURM_JOB} {job}": str(int(os.environ.get("SLURM_RESTART_COUNT") or 0))} if job[1] else {}
+
+
+def restarts(attempts: Mapping[str, str], earlier: Mapping[str, str]) -> bool:
+    """Whether ``attempts`` are later ones of a Slurm job or torchrun agent in ``earlier``."""
+    return bool(differing(attempts, earlier))
+
+
+def differences(own: Description, theirs: Description, may_resize: bool) -> dict[str, Change]:
+    """Return the kind of everything in which two starts without a launcher differ. If the job ``may_resize``,
+    another number of ranks excuses its settings."""
+    ours, stored = (one.settings | one.values | one.hints | one.command for one in (own, theirs))
+    names = differing(ours, stored)
+    if may_resize and RANKS in names:
+        names = [name for name in names if name not in own.settings | own.values]
+    of_command = ARGUMENTS, VARIABLE, OUTPUT_DIR, EXPORT
+    found = {name: Change.COMMAND if name.startswith(of_command) else Change.SETTINGS for name in names}
+    if SEED in found:
+        found[SEED] = Change.SEED if max(int(ours[SEED]), int(stored[SEED])) < CHOSEN_SEED else Change.WEIGHTS
+    if differing(own.weights, theirs.weights):
+        found[WEIGHTS] = Change.WEIGHTS
+    for name in differing(files := own.files or {}, then := theirs.files or {}):
+        if set(files[name].split()).isdisjoint(then[name].split()):
+            found[name] = Change.SOURCE if name.endswith(".py") else Change.SOURCE | Change.SETTINGS
+    return found
 
 
 def edits(own: Program, theirs: Program) -> dict[str, Change]:
@@ -99,6 +142,15 @@ def edits(own: Program, theirs: Program) -> dict[str, Change]:
     if digested(own.arguments).split() != digested(theirs.arguments).split():
         found[ARGUMENTS] = Change.COMMAND
     return found
+
+
+def case_in_folder(
+    found: Mapping[str, Change], has_finished: bool, is_default: bool, attempts: Mapping[str, str]
+) -> Case:
+    """Return the facts of a launch that differs in ``found`` from the last, which had these ``attempts``."""
+    state = State.FINISHED if has_finished else State.INTERRUPTED
+    is_restart = restarts(slurm_attempt(), attempts)
+    return Case(state, changes_in(found), "default" if is_default else "named", is_restart=is_restart)
 
 
 def options_of(arguments: str) -> dict[str, str]:

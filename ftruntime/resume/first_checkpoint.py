@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -12,8 +12,7 @@ from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints._kept import keep_file, protect
 from ftruntime.checkpoints.catalogue import below
 from ftruntime.checkpoints.inventory import checkpoints_of, launched_jobs, note_launch, read_launch
-from ftruntime.checkpoints.job_note import StoredJob
-from ftruntime.checkpoints.jobs import given_jobs, job_note, job_notes, next_note, note_job, propose_note
+from ftruntime.checkpoints.jobs import awaiting, given_jobs, job_notes, next_note, note_job, propose_note
 from ftruntime.checkpoints.object_path import is_url, location
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.checkpoints.unlisted import seal_unlisted
@@ -24,29 +23,32 @@ from ftruntime.stores.durable import LOG
 
 from .alive import Sign
 from .begin_with import BeginWith
-from .choice import Start, choose, newest, restarts
-from .experiment import slurm_attempt
+from .choice import Choice, Jobs, Launch, branched, choose, continued, newest
+from .experiment import restarts, slurm_attempt
 from .table import Action
 
 # These describe the processes of the job that a store has known.
 OF_THE_STORE: Final = ("lives", "journals", "store")
 
 
-def launch_facts(folder: Path, place: Path) -> tuple[Start, list[StoredJob]]:
-    """Return what ``choose`` needs for a launch in ``folder``. Raises OSError, BadCheckpoint, ConfigError."""
+def find(folder: Path, place: Path) -> Choice:
+    """Return what a launch in ``folder`` would do with only the checkpoints in ``place``. Raises OSError,
+    BadCheckpoint and ConfigError."""
+    return choose(_facts(folder, place))
+
+
+def _facts(folder: Path, place: Path) -> Launch:
     here, jobs = launched_jobs(folder, place)
     earlier = (job for job in jobs if job.saved and restarts(slurm_attempt(), job.attempts))
     requeued = [job for job in earlier if not keep_file(location(newest([job]))).exists()]
     owns_place = place.resolve().parent == folder.resolve()
-    proposed = {file.name[5:-5]: next_note(place, file.name[5:-5]) for file in place.glob("next-*.json")}
-    awaited = [job_note(place, one) for one, note in proposed.items() if note and note.stage == here.stage]
-    return Start(here, read_launch(folder).job_id, owns_place, requeued=requeued, awaited=awaited), jobs
+    return Launch(here, jobs, read_launch(folder).job_id, owns_place, requeued, awaiting(place, here))
 
 
 def names_newest(folder: Path, checkpoints: Path, given: Path | None) -> bool:
     """Whether ``given`` is the newest checkpoint of the job in ``folder``, or a folder that holds it."""
     try:
-        last = given and choose(*launch_facts(folder, checkpoints)).checkpoint
+        last = given and find(folder, checkpoints).checkpoint
     except BadCheckpoint:  # its ranks report that
         return False
     return bool(given and last and given.resolve() in (path := location(last).resolve(), *path.parents))
@@ -96,28 +98,24 @@ def first_checkpoint(
 
 
 def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Collection[str]) -> str:
-    start, jobs = launch_facts(folder, checkpoints)
+    launch = _facts(folder, checkpoints)
+    choice = choose(launch)
+    strangers = [job for job in launch.jobs if job not in choice.own]
     if not has_config(folder / "journals") and any(checkpoints.glob("*/unlisted-*.json")):
-        own = choose(start, jobs).own
-        seal_unlisted(checkpoints, [job.id for job in jobs if job.note.host and job not in own])
-        start, jobs = launch_facts(folder, checkpoints)
-    own = choose(start, jobs).own
-    strangers = {job.id for job in jobs if job not in own}
+        seal_unlisted(checkpoints, [job.id for job in strangers if job.note.host])
+        choice = find(folder, checkpoints)
     flag = BeginWith(folder, checkpoints, given)
-    begun = flag.saved_since(start.note, own, given_to)
+    begun = flag.saved_since(launch.note, choice.own, given_to)
     if was_applied := any(saved.has_begun for job in begun for saved in job.saved):
-        jobs = begun  # or each replacement of a lost launcher would go back to ``given`` again
-    elif given is not None:
-        # The checkpoint with which the job once began need not exist any more.
-        if (
-            choose(start, jobs).action is not Action.CONTINUE
-            or checkpoints.resolve() in given.resolve().parents
-        ):
-            start = start._replace(given=given_jobs(given))
-    choice = choose(start, jobs)
+        choice = continued(begun)  # or each replacement of a lost launcher would go back to ``given`` again
+    elif given and (choice.action is not Action.CONTINUE or checkpoints.resolve() in given.resolve().parents):
+        named = given_jobs(given)  # only now, since the one with which the job once began may be gone
+        goes_back = any(job.place == launch.note.place for job in named)
+        if goes_back or choice.action is not Action.CONTINUE:
+            choice = branched(named)._replace(own=choice.own)
     if choice.action is Action.REFUSE:
         raise ConfigError(choice.message)
-    _take_over(checkpoints, start, choice.own, strangers)
+    _take_over(checkpoints, launch, choice.own, {job.id for job in strangers})
     base = location(choice.checkpoint).resolve()
     if choice.action is Action.BRANCH and base.parent.parent == checkpoints.resolve():
         try:
@@ -140,28 +138,22 @@ def _choose(folder: Path, checkpoints: Path, given: Path | None, given_to: Colle
     return choice.checkpoint and str(location(choice.checkpoint).resolve())
 
 
-def _take_over(place: Path, start: Start, own: Sequence[StoredJob], strangers: Collection[str]) -> None:
-    """Make this launch's id one of those of its ``own`` jobs, by giving it their note. ``strangers`` are the
+def _take_over(place: Path, launch: Launch, own: Jobs, strangers: Collection[str]) -> None:
+    """Make the launch's id one of those of its ``own`` jobs, by giving it their note. ``strangers`` are the
     ids of other jobs, whose notes from release 0.6 may equal those."""
-    notes = job_notes(place)
-    launched = sorted(
-        (job for job in own if job.note.host and job.id in notes), key=lambda job: job.saved[-1:]
-    )
+    notes, here = job_notes(place), launch.note
+    launched = [job for job in own if job.note.host and job.id in notes]
     homes = [notes[job.id] for job in launched]
     ids = [one for one, note in notes.items() if note in homes and one not in strangers]  # also without a run
-    twins = [
-        one
-        for one, note in notes.items()
-        if (note.folder, note.stage) == (start.note.folder, start.note.stage)
-    ]
-    for job_id in sorted({*ids, *twins, *(job.id for job in own)} - {start.job_id}):
+    twins = [one for one, note in notes.items() if (note.folder, note.stage) == (here.folder, here.stage)]
+    for job_id in sorted({*ids, *twins, *(job.id for job in own)} - {launch.job_id}):
         _refuse_live(place, job_id)
     if launched:
-        here = next_note(place, start.job_id) or start.note
-        for job_id in dict.fromkeys([*ids, start.job_id]):
-            if notes.get(job_id) != launched[-1].note:
-                note_job(place, job_id, launched[-1].note)
-        propose_note(place, start.job_id, here)
+        last = max(launched, key=lambda job: job.saved[-1:]).note
+        here = next_note(place, launch.job_id) or here
+        for job_id in sorted({one for one in (*ids, launch.job_id) if notes.get(one) != last}):
+            note_job(place, job_id, last)
+        propose_note(place, launch.job_id, here)
 
 
 def refuse_live_folder(folder: Path) -> None:
@@ -185,7 +177,7 @@ def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
     """Return whether the job in ``folder`` can start from ``begin_with`` without passing over a newer
     checkpoint of its own."""
     try:
-        last = choose(*launch_facts(folder, checkpoints)).checkpoint
+        last = find(folder, checkpoints).checkpoint
     except (BadCheckpoint, ConfigError, OSError):
         return False
     return not last or Path(last).name in (INITIAL, Path(begin_with).name)

@@ -6,7 +6,6 @@ trains on only if it raises a number such as ``epochs``. The functions raise OSE
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import shlex
@@ -17,17 +16,16 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.checkpoints.job_note import ARGUMENTS, MOST_STAGES
+from ftruntime.checkpoints.job_note import ARGUMENTS, latest
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.observe import say
 from ftruntime.protocol.description import Program, differing, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import digested
 
-from .choice import restarts
 from .experiment import (
-    MOST_FILE_BYTES,
     SETTINGS_NAME,
+    case_in_folder,
     changed_options,
     digest,
     edits,
@@ -35,10 +33,12 @@ from .experiment import (
     given_files,
     named_settings,
     raises_end,
+    restarts,
     slurm_attempt,
+    small_file,
     variables_in,
 )
-from .table import Action, Case, State, changes_in, rule
+from .table import Action, rule
 
 NOTE: Final = "experiment.json"
 VERDICT: Final = "verdict"  # of the present launch, once that is judged: whether it may finish the job
@@ -73,12 +73,7 @@ def _is_result(option: str) -> bool:
 
 
 def _texts(files: Sequence[Path]) -> dict[str, bytes]:
-    found = {}
-    for file in files:
-        with contextlib.suppress(OSError, ValueError):
-            if file.stat().st_size <= MOST_FILE_BYTES:
-                found[os.path.relpath(file)] = file.read_bytes()
-    return found
+    return {os.path.relpath(file): text for file in files if (text := small_file(file)) is not None}
 
 
 def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) -> None:
@@ -93,11 +88,7 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
     # An unfinished stage does not undo the one before it, at whose end such a launch would export at once.
     is_behind = bool(found and then.stages) and not (is_longer or _is_longer(own, then.stages[-1]))
     has_finished = then.has_finished or (is_behind and not (is_restart and list(found) == [ARGUMENTS]))
-    case = Case(
-        State.FINISHED if has_finished else State.INTERRUPTED,
-        changes_in(found),
-        "default" if is_default else "named",
-        is_restart=is_restart,
+    case = case_in_folder(found, has_finished, is_default, then.attempts)._replace(
         trains=is_longer and not is_stage,
         extends=len(found) == len(options) == 1 and not differing(own.constants, then.program.constants),
         repeats=is_stage,
@@ -114,7 +105,7 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
         say(f"{differs}, but gets its checkpoints: for a new experiment, give another --folder")
     trains = not (is_stage or (then.has_finished and not found))
     if trains:
-        stages = (*then.stages, then.program)[-MOST_STAGES:] if then.has_finished else then.stages
+        stages = latest([*then.stages, then.program]) if then.has_finished else then.stages
         # A file that the experiment's first launch did not find is one of its outputs.
         program = own if found or not then.program.inputs else then.program
         write_note(records / NOTE, _Note(program, slurm_attempt(), stages=stages))

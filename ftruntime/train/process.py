@@ -38,7 +38,7 @@ from ftruntime.protocol.ledger import Ledger, assign, exhausted
 from ftruntime.protocol.milestones import name_of
 from ftruntime.protocol.plan import Plan, beginning
 from ftruntime.protocol.skips import Gaps
-from ftruntime.resume.choice import NAME_TRIALS
+from ftruntime.resume.alone import NAME_TRIALS
 from ftruntime.resume.table import State
 from ftruntime.seams import Ranges
 from ftruntime.stores.query import Connect, Unreachable

@@ -2,11 +2,10 @@
 
 from pathlib import Path
 
-from ftruntime.resume.choice import choose
-from ftruntime.resume.first_checkpoint import launch_facts
+from ftruntime.resume.first_checkpoint import find
 
 
 def last_saved(place):
     """The checkpoint from which a launch would continue, if only ``place`` were left of its job."""
-    found = choose(*launch_facts(place.parent, place)).checkpoint
+    found = find(place.parent, place).checkpoint
     return Path(found) if found else None

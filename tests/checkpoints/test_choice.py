@@ -27,7 +27,7 @@ from ftruntime.checkpoints.runs import Run, write_run
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.resume.choice import Export
+from ftruntime.resume.alone import Export
 from ftruntime.resume.experiment import slurm_attempt
 from ftruntime.resume.first_checkpoint import first_checkpoint
 from ftruntime.train.membership.restarts import Request, Restarts

@@ -154,7 +154,12 @@ PLANTED = {
 @pytest.mark.parametrize("name", PLANTED)
 def test_the_search_finds_a_planted_rule(name, monkeypatch):
     applies, action, seed = PLANTED[name]
-    for module in ("resume.choice", "resume.unchanged_script", "train.runs._other_experiment"):
+    for module in (
+        "resume.alone",
+        "resume.choice",
+        "resume.unchanged_script",
+        "train.runs._other_experiment",
+    ):
         monkeypatch.setattr(
             f"ftruntime.{module}.rule", lambda case: action if applies(case) else table.rule(case)
         )

@@ -133,7 +133,7 @@ WITHOUT_LAUNCHER = {
     ("huggingface_checks", "ftruntime.train.membership.srun"),
     ("huggingface_epochs", "ftruntime.train.feeds._sampler_shares"),  # an epoch of a sampler split by rank
     ("huggingface_epochs", "ftruntime.train.feeds.samplers"),
-    ("huggingface_resume", "ftruntime.resume.choice"),
+    ("huggingface_resume", "ftruntime.resume.alone"),
     ("huggingface_resume", "ftruntime.checkpoints.earlier_notes"),
     ("huggingface_resume", "ftruntime.formats"),
     ("huggingface_resume", "ftruntime.train.checkpoints.stored_values"),

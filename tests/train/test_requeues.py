@@ -210,6 +210,20 @@ def test_a_name_keeps_an_ended_job_that_no_step_can_prove(python, tmp_path, name
     assert (second.status, second.printed("began")) == (0, [saved_step(first)]), second.output
 
 
+@pytest.mark.parametrize("end", ["break", "job.stop()"])
+def test_a_job_that_leaves_its_loop_before_each_time_limit_goes_on_in_a_chain(python, tmp_path, end):
+    calm = python(write(tmp_path / "calm"))
+    write(tmp_path, interruption=end)
+    saved = "0"
+    for job, steps in enumerate(["2", "3", "-1"], 7):
+        ended = python(tmp_path, **slurm(0, job), SLURM_STEPS_LEFT=steps)
+        assert (ended.status, ended.printed("began")) == (0, [saved]), ended.output
+        saved = saved_step(ended)
+        assert int(saved) > int(*ended.printed("began"))
+    assert ended.printed("model") == calm.printed("model")
+    assert python(tmp_path, **slurm(0, 10)).printed("began") == ["0"], "it has finished"
+
+
 def test_new_pods_and_a_new_date_continue_but_an_edit_does_not(python, tmp_path):
     write(tmp_path, before="import helper", loss="helper.SCALE * " + LOSS)
     (tmp_path / "helper.py").write_text("SCALE = 1")

@@ -1,7 +1,7 @@
 """Gathers the facts by which a job without a launcher is told from others, and notes them (docs/alone.md).
 
 A start is a *restart* if something that outlives its processes has run the job before: a torchrun agent, or
-a Slurm job. ``resume/choice.py`` decides which job it continues. Nothing is written until ``record``.
+a Slurm job. ``resume/alone.py`` decides which job it continues. Nothing is written until ``record``.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from ftruntime.checkpoints.job_note import (
     Saved,
     StoredJob,
     described,
+    latest,
 )
 from ftruntime.checkpoints.jobs import job_note, job_notes, last_written, note_job, stored_jobs
 from ftruntime.checkpoints.notes import read_note
@@ -48,7 +49,8 @@ from ftruntime.observe import say
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.resume.alive import Sign
-from ftruntime.resume.choice import Choice, Export, Start, cannot_tell, choose, state_of
+from ftruntime.resume.alone import Export, Start, cannot_tell, choose, state_of
+from ftruntime.resume.choice import Choice
 from ftruntime.resume.experiment import digests_of_file, slurm_attempt, variables_in
 from ftruntime.resume.table import Action, State
 from ftruntime.train.model.replica_collectives import gathered
@@ -125,7 +127,9 @@ class Restarts:
         # torchrun does not count a restart for a change of hosts, so any other worker of an agent is one.
         logs = variables.get("TORCHELASTIC_ERROR_FILE")
         self._agents = agents if self._is_restart or logs else []
-        attempts = dict.fromkeys(agents, f"{count} {logs and (logs, os.getpid())}") | slurm_attempt()
+        self._attempts = attempts = (
+            dict.fromkeys(agents, f"{count} {logs and (logs, os.getpid())}") | slurm_attempt()
+        )
         command = {ARGUMENTS: checksum_of(repr(sys.argv).encode()), NAME: name}
         if not has_hosts:
             command[TASK] = variables.get("SLURM_PROCID", "0")
@@ -191,8 +195,9 @@ class Restarts:
         if program is not None and self._request is not None:  # a framework seeds after the model is made
             program = replace(program, weights="")
         own = described(self._note.description, script, program, int(os.environ.get("WORLD_SIZE", "1")))
-        files = (own.files or {}) | _digests(given_settings(location(place) if place else None))
-        self._note = replace(self._note, description=replace(own, files=files), started_unix_s=time.time())
+        given = _digests(given_settings(location(place) if place else None))
+        own = replace(own, files=(own.files or {}) | given)
+        self._note = replace(self._note, description=own, started_unix_s=time.time())
         self._choice = choice = self._chosen(can_test)
         if choice.action is Action.REFUSE:
             raise ConfigError(choice.message)
@@ -201,30 +206,22 @@ class Restarts:
         elif choice.action is Action.BEGIN and not (self._request and self._request.load):
             self._mention_earlier_job(bool(place))
         parent = choice.checkpoint if self._given and choice.action is Action.BRANCH else ""
-        if choice.own:
-            job = choice.own[0]
-        else:
-            job_id = secrets.token_hex(8)
-            key = _note_of(parent).key if parent else job_id[:8]  # a user continues that job by hand
-            job = StoredJob(job_id, place and self._own_place(), replace(self._note, key=key))
-            if place and Path(job.place).name.startswith(DEFAULT_PREFIX) and not self._place:
-                os.makedirs(job.place, 0o700, exist_ok=True)
-        if job.place:  # so that the marks of its outputs go there
-            given_settings(location(job.place))
-            used_settings(self._sources, location(job.place))
+        job = choice.own[0] if choice.own else self._new_job(place, parent)
         process, then, state = self._process, job.note, state_of(job)
+        if job.place:
+            process.taken[job.id] = job.place
+            given_settings(location(job.place))  # so that the marks of its outputs go there
+            used_settings(self._sources, location(job.place))
         if (joined := choice.replaced or job).note.shares(self._note, ARGUMENTS):
             process.name = joined.note.process or process.name
         process.is_base |= bool(parent) and choice.replaced is None and not self._note.number
-        if job.place:
-            process.taken[job.id] = job.place
-        # A job that began with data from no seed has noted only its size.
-        if "the size of the data" in then.description.values:
-            self._note = replace(
-                self._note, description=replace(own, files=files, values=then.description.values)
-            )
+        if "the size of the data" in then.description.values:  # all that it has noted of data from no seed
+            own = replace(own, values=then.description.values)
+        earlier = (pair for pair in then.attempts.items() if pair[0] not in self._attempts)
         self._note = replace(
             self._note,
+            attempts=dict(latest(earlier)) | self._attempts,
+            description=own,
             process=process.name,
             key=then.key,
             exported=then.exported,
@@ -254,7 +251,7 @@ class Restarts:
             return
         place = location(begun.place)
         place.mkdir(parents=True, exist_ok=True)
-        self._sign = self._sign or Sign(place, begun.job_id, self._note.attempts)
+        self._sign = self._sign or Sign(place, begun.job_id, self._attempts)
         self._sign.hold()
         self._is_recorded = True
         for job_id, where in self._process.taken.items():
@@ -289,6 +286,13 @@ class Restarts:
             self._sign.close()
             self._sign = None
 
+    def _new_job(self, place: str, parent: str) -> StoredJob:
+        job_id, place = secrets.token_hex(8), place and self._own_place()
+        key = _note_of(parent).key if parent else job_id[:8]  # a user continues that job by hand
+        if Path(place).name.startswith(DEFAULT_PREFIX) and not self._place:
+            os.makedirs(place, 0o700, exist_ok=True)
+        return StoredJob(job_id, place, replace(self._note, key=key))
+
     def _is_near(self, note: JobNote) -> bool:
         return note.shares(self._note, ARGUMENTS) or bool(note.attempts.keys() & self._note.attempts)
 
@@ -301,15 +305,15 @@ class Restarts:
             if not asked:
                 self._sign = signs[choice.own[0].id] if choice.own else None
                 return choice
-            signs |= {job.id: Sign(location(job.place), job.id, self._note.attempts) for job in asked}
+            signs |= {job.id: Sign(location(job.place), job.id, self._attempts) for job in asked}
             alive = {job.id for job in asked if not signs[job.id].is_free()}
             self._jobs = [job._replace(is_alive=True) if job.id in alive else job for job in self._jobs]
 
     def _start(self, can_test: bool) -> Start:
-        given, process = [], self._process
+        given, process = None, self._process
         if self._given:  # the ranks report it if that is no checkpoint
             saved = (Saved(True, 0, 0, 0, self._given),)
-            given = [StoredJob(job_of(location(self._given)), note=_note_of(self._given), saved=saved)]
+            given = StoredJob(job_of(location(self._given)), note=_note_of(self._given), saved=saved)
         return Start(
             self._note,
             given=given,

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from ftruntime.resume.experiment import MOST_FILE_BYTES, digest, given_files, named_settings, variables_in
+from ftruntime.resume.experiment import digest, given_files, named_settings, small_file, variables_in
 
 from .own_code import is_own_module
 from .written_files import outputs_among, settings_read, was_written
@@ -79,9 +79,5 @@ def _imported() -> Iterator[tuple[str, dict[str, object]]]:
 
 def _read(name: str, path: Path) -> dict[str, bytes]:
     """Return ``{name: content}`` for the file ``path``, or {} if it is unreadable or too large."""
-    if was_written(path):
-        return {name: WRITTEN}
-    with contextlib.suppress(OSError, ValueError):
-        if path.is_file() and path.stat().st_size <= MOST_FILE_BYTES:
-            return {name: path.read_bytes()}
-    return {}
+    content = WRITTEN if was_written(path) else small_file(path)
+    return {} if content is None else {name: content}

@@ -42,11 +42,18 @@ from .script_settings import CLASSES, OPTIMIZER, RATE_AT
 KERNEL_OPTIONS: Final = tuple(OPTIMIZER + key for key in ("foreach", "fused", "capturable"))
 
 
+def _is_resized(earlier: Run, own: Run) -> bool:
+    return len({(run.config.replicas, run.config.ranks_per_replica) for run in (earlier, own)}) > 1
+
+
+def _changes(earlier: Run, own: Run) -> list[Change]:
+    return config_changes(earlier.config, own.config) + script_changes(earlier.script or {}, own.script or {})
+
+
 def rate_changes(earlier: Run, own: Run, schedulers: Collection[str] = ()) -> list[Change]:
     """Return how the optimizer's options and the schedule differ. At another size they may follow from that,
     and so do not count. ``schedulers`` are the names of those in the state."""
-    sizes = {(run.config.replicas, run.config.ranks_per_replica) for run in (earlier, own)}
-    if len(sizes) > 1 or not earlier.script:
+    if _is_resized(earlier, own) or not earlier.script:
         return []
     old, new = ({f"{RATE_AT}0": "the optimizer's"} | (run.script or {}) for run in (earlier, own))
     kinds = (OPTIMIZER, RATE_AT, CLASSES, *(f"{name}." for name in schedulers))
@@ -65,10 +72,7 @@ def rate_changes(earlier: Run, own: Run, schedulers: Collection[str] = ()) -> li
 
 def differences(earlier: Run, own: Run) -> list[str]:
     """Return a phrase for everything by which ``own`` might have trained another model."""
-    changes = config_changes(earlier.config, own.config) + script_changes(
-        earlier.script or {}, own.script or {}
-    )
-    changes = [one for one in changes if one.kind >= Scope.UPDATE]
+    changes = [one for one in _changes(earlier, own) if one.kind >= Scope.UPDATE]
     found = [f"this start changes {listed(changes)}"] if changes else []
     if (ours := own.program) is None or (theirs := earlier.program) is None:
         return found
@@ -90,16 +94,9 @@ def differences(earlier: Run, own: Run) -> list[str]:
 def changed_rates(own: Run, schedulers: Collection[str], earlier: Run) -> list[str]:
     """Return the settings by which ``own`` is another experiment. At another size, none counts."""
     rates = rate_changes(earlier, own, schedulers)
-    names = [listed(rates)] if rates else []
-    if (own.config.replicas, own.config.ranks_per_replica) == (
-        earlier.config.replicas,
-        earlier.config.ranks_per_replica,
-    ):
-        changes = config_changes(earlier.config, own.config) + script_changes(
-            earlier.script or {}, own.script or {}
-        )
-        names += [change.name for change in changes if change.name in ("max_norm", "samples_per_step")]
-    return names
+    changes = [] if _is_resized(earlier, own) else _changes(earlier, own)
+    names = [change.name for change in changes if change.name in ("max_norm", "samples_per_step")]
+    return [listed(rates), *names] if rates else names
 
 
 def rates_of_ended_phase(checkpoint: Path, own: Run, schedulers: Collection[str], warns: bool) -> str:

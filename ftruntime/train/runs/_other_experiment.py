@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
@@ -25,16 +25,15 @@ from ftruntime.checkpoints.runs import INITIAL, Run, run_of
 from ftruntime.failure_record import _JOB_FINISHED, FailureRecord, write_failure
 from ftruntime.protocol.description import CHOSEN_SEED, Program, some
 from ftruntime.protocol.ledger import exhausted
-from ftruntime.resume.choice import restarts
 from ftruntime.resume.experiment import (
+    case_in_folder,
     changed_options,
     edits,
     is_edit_of_end,
     may_mend_export,
     raises_end,
-    slurm_attempt,
 )
-from ftruntime.resume.table import Action, Case, Change, State, changes_in, rule
+from ftruntime.resume.table import Action, Case, Change, rule
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.sources import used_settings
@@ -151,14 +150,8 @@ def compared(resumed: Resumed, checkpoint: Path, settings: Callable[[Run], list[
         repeats = any(stage is not None and not differences(stage) for stage in stages)
     has_finished = is_kept or exhausted(ledger, last.config.stream_ends) or (head and head.goal == step)
     is_given = "given" in me.folder_facts if me.launch else me.begin_with == checkpoint
-    case = Case(
-        State.FINISHED if has_finished else State.INTERRUPTED,
-        changes_in(found),
-        "default" if "default" in me.folder_facts else "named",
-        is_given=is_given,
-        is_restart=restarts(slurm_attempt(), run.attempts),
-        repeats=repeats,
-    )
+    case = case_in_folder(found, bool(has_finished), "default" in me.folder_facts, run.attempts)
+    case = case._replace(is_given=is_given, repeats=repeats)
     return OtherExperiment(case, found, run, checkpoint, step, _folder(me))
 
 
@@ -177,10 +170,7 @@ def check_ended_phase(resumed: Resumed, checkpoint: Path, step: int) -> None:
         return
     found, options = edits(own, run.program), changed_options(own.arguments, run.program.arguments)
     if list(found) != [ARGUMENTS] or not all(raises_end(name, *pair) for name, pair in options.items()):
-        folder: Literal["default", "named"] = "default" if "default" in me.folder_facts else "named"
-        case = Case(
-            State.INTERRUPTED, changes_in(found), folder, is_restart=restarts(slurm_attempt(), run.attempts)
-        )
+        case = case_in_folder(found, False, "default" in me.folder_facts, run.attempts)
         OtherExperiment(case, found, run, checkpoint, step, _folder(me)).check()
 
 

@@ -38,7 +38,7 @@ from ftruntime.protocol.head import Head
 from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.setting import Scope
-from ftruntime.resume.choice import Start, choose
+from ftruntime.resume.choice import branched
 from ftruntime.resume.experiment import edits
 from ftruntime.train.membership.environment import new_job_id
 from ftruntime.train.membership.life_numbers import read_store
@@ -150,7 +150,7 @@ def is_intact(request: Request, checkpoint: Path) -> bool:
 
 def _given(request: Request, path: Path, job_id: str) -> Given:
     if path.name != INITIAL and not (path / RECORDED).exists():
-        other = choose(Start(given=given_jobs(path)), [])  # a later life might find another to be the newest
+        other = branched(given_jobs(path))  # a later life might find another to be the newest
         raise ConfigError(f"{path} is no checkpoint: name one, as {other.checkpoint or other.message}")
     origin, run, place = origin_of(path), run_of(path), path.parent.parent
     if run is None or not request.holds(path):

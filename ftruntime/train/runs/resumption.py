@@ -58,28 +58,17 @@ class Resumed(NamedTuple):
     @property
     def number(self) -> int:
         """See ``Run.number``."""
-        entry = self.entry
-        return (
-            entry.number
-            if isinstance(entry, Continue)
-            else entry.run.number
-            if isinstance(entry, Join)
-            else 0
-        )
+        if isinstance(self.entry, Join):
+            return self.entry.run.number
+        return self.entry.number if isinstance(self.entry, Continue) else 0
 
     @property
     def began_with(self) -> str:
         """See ``Run.began_with``."""
-        entry = self.entry
-        if isinstance(entry, Continue):
-            return (
-                entry.checkpoint.name
-                if isinstance(entry, Branch)
-                else entry.run.began_with
-                if entry.run
-                else ""
-            )
-        return (entry.run.began_with if isinstance(entry, Join) else "") or _name_of_base(self.request)
+        if isinstance(self.entry, Branch):
+            return self.entry.checkpoint.name
+        inherited = self.previous.began_with if self.previous else ""
+        return inherited if isinstance(self.entry, Continue) else inherited or _name_of_base(self.request)
 
     @property
     def rules(self) -> int:

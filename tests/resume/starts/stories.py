@@ -77,6 +77,7 @@ class Story:
         if self.shape != "one" and self.swept == "loss" and not (self.in_one_process or self.has_names):
             self.has_slurm = True  # or nothing tells such trials from one command that is run again
         self.interrupted = {}  # by experiment and folder, the date of the last save, and its least step
+        self.paused = set()  # the experiments whose script has left its loop
         self.finished = {}  # by folder, the step at which its job has finished
         self.trained_by = {}  # by folder, the experiments that its job has had
         self.first = set()  # the experiments that were interrupted as the first Trainer of their process
@@ -125,7 +126,7 @@ class Story:
             process = Process(self.way, arguments, variables, [one for _, one in group], folder, has_new_disk)
             for trial, outcome in zip(process.trials, self.site.run(process), strict=False):
                 self.log.append(f"  {folder} {trial} -> {outcome}")
-                self.judge(trial, outcome, folder, how, is_first=trial is first)
+                self.judge(trial, outcome, folder, how, trial is first, trial is process.trials[-1])
                 if outcome.refusal:
                     return False
         return is_cut
@@ -137,7 +138,7 @@ class Story:
             name = f"trial-{number}" if self.has_names and self.is_alone else "job"
             yield Trial(experiment, until, name, "breaks" if self.breaks else "finishes")
 
-    def judge(self, trial, outcome, folder, how, is_first):
+    def judge(self, trial, outcome, folder, how, is_first, is_last):
         own, place = trial.experiment, "" if self.is_alone else folder
         self.counts["starts"] += 1
         if outcome.refusal:
@@ -165,6 +166,14 @@ class Story:
         if date is not None and (not self.is_dated or (how == "requeue" and date == self.clock - 1000)):
             self.expect(outcome.step >= saved, f"after a {how}, it begins anew beside its checkpoint")
             self.counts["continued"] += 1
+        # A ``break`` may only have come before a time limit. Without Slurm, the user runs the command again.
+        if own in self.paused and self.has_slurm and not self.is_dated:
+            self.expect(outcome.step, f"after a break and a {how}, it begins anew beside its checkpoint")
+            self.counts["paused"] += 1
+        if not is_last:  # a script that goes on to its next Trainer has finished with this one
+            self.paused.discard(own)
+        elif trial.fate == "breaks":
+            self.paused.add(own)
         if trains and trial.fate != "dies":
             self.trained_by[place] = outcome.trained_by | {own}
         if trial.fate == "saves" and is_first:
