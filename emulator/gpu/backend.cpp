@@ -22,6 +22,8 @@
 
 #include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 
+bool mock_has_released;  // Python reads it before each allocation, and a call would be slow
+
 namespace {
 using at::Tensor;
 using c10::Device;
@@ -55,6 +57,7 @@ auto& released = *new std::vector<int64_t>;
 void release(void* address) {
   std::lock_guard lock(released_mutex);
   released.push_back(int64_t(address));
+  mock_has_released = true;
 }
 
 DeviceIndex checked(DeviceIndex index) {
@@ -462,9 +465,9 @@ const char* mock_resize_storage(c10::StorageImpl* storage, int64_t bytes) try {
 
 int64_t mock_next_released() {
   std::lock_guard lock(released_mutex);
-  if (released.empty()) return 0;
   auto last = released.back();
   released.pop_back();
+  mock_has_released = !released.empty();
   return last;
 }
 

@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
-from itertools import compress
-from operator import attrgetter
 from typing import Any
 
 import msgspec
 import torch
 from torch import Generator, Tensor, get_default_dtype
-
-MAX_FORMS = 4096
-_DESCRIBE = attrgetter("shape", "dtype", "device")
 
 
 class Call(msgspec.Struct, gc=False):
@@ -36,20 +30,24 @@ def signature(
     args: tuple[Any, ...], kwargs: dict[str, Any], with_floats: bool
 ) -> tuple[tuple[Any, ...], list[Tensor]]:
     """Return a cache key with all that the shapes of a call's results depend on, and its tensors in order."""
-    values: Sequence[Any] = (*args, *kwargs.values()) if kwargs else args
-    while list in (kinds := (*map(type, values),)):
-        values = [leaf for each in values for leaf in ((len(each), *each) if type(each) is list else (each,))]
-    are_tensors, are_keys = _roles(kinds, with_floats)
-    tensors = [*compress(values, are_tensors)]
-    layouts = *map(_DESCRIBE, tensors), *map(Tensor.stride, tensors)
-    return (get_default_dtype(), kinds, layouts, *kwargs, *compress(values, are_keys)), tensors
+    key: list[Any] = [get_default_dtype(), *kwargs]
+    tensors: list[Tensor] = []
+    _describe((*args, *kwargs.values()) if kwargs else args, with_floats, key, tensors)
+    return tuple(key), tensors
 
 
-@lru_cache(MAX_FORMS)
-def _roles(kinds: tuple[type, ...], with_floats: bool) -> tuple[list[bool], list[bool]]:
-    """Return for each argument whether it is a tensor, and whether its value belongs into the key."""
-    unkeyed = (Tensor, Generator) if with_floats else (Tensor, Generator, float)
-    return [issubclass(kind, Tensor) for kind in kinds], [not issubclass(kind, unkeyed) for kind in kinds]
+def _describe(values: Iterable[Any], with_floats: bool, key: list[Any], tensors: list[Tensor]) -> None:
+    for value in values:
+        if (kind := type(value)) is Tensor or issubclass(kind, Tensor):
+            key += value.shape, value.stride(), value.dtype, value.get_device()
+            tensors.append(value)
+        elif kind is not list:
+            key += kind, None if kind is Generator or (kind is float and not with_floats) else value
+        elif value and type(value[0]) is int:  # sizes or dimensions
+            key.append((*value, *map(type, value)))
+        else:
+            key += kind, len(value)
+            _describe(value, with_floats, key, tensors)
 
 
 def _moved(device: str, convert: Callable[[Tensor], Tensor], values: Iterable[Any]) -> list[Any]:

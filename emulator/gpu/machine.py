@@ -314,15 +314,14 @@ class Machine:
 
     def collect(self) -> None:
         """Free the memory and the events that torch has released. Call it with the lock."""
-        while address := self.backend.next_released():
-            if address < 0:
+        while self.backend.has_released.value:
+            if (address := self.backend.next_released()) < 0:
                 self._events.pop(-address, None)
                 continue
             block = self._blocks.pop(address, None) or self._pinned.pop(address)
-            owner = (
-                self.pinned_memory if block.pool[0] == HOST else self.allocators[block.pool[0] % MAX_DEVICES]
-            )
-            owner.free(block, self._await_streams(block) if block.recorded_streams else None)
+            stream = block.pool[0]
+            allocator = self.pinned_memory if stream == HOST else self.allocators[stream % MAX_DEVICES]
+            allocator.free(block, self._await_streams(block) if block.recorded_streams else None)
 
     def _await_streams(self, block: Block) -> Clock:
         """Run and return the work for which ``record_stream`` holds a freed block back."""
@@ -373,8 +372,9 @@ class Machine:
         for at, layout, writes, holds_indices in uses:
             tensor = tensors[at]
             address = tensor.data_ptr()
-            block = (layout.is_cuda and self._blocks.get(address)) or self._block_around(tensor, layout)
-            if block and block.has_values is None:
+            if (block := self._blocks.get(address)) is None or not layout.is_cuda:
+                block = self._block_around(tensor, layout)
+            if block is not None and block.has_values is None:
                 factor = 1 if layout.is_inexact else INTEGER_FACTOR
                 if holds_indices and all(access.writes or access.exact for access in found):
                     factor = INDEX_FACTOR
@@ -406,11 +406,11 @@ class Machine:
         if self.recorder.active:
             work = work or Work(name, "memory", bytes=sum(distinct_bytes(each.tensor) for each in accesses))
             self.recorder.add_work(recording.LAUNCH, stream, work)
-        streams, place = self.streams, self.caller.place if self.caller else program_place()
+        streams, place = self.streams, program_place() if self.caller is None else self.caller.place
         operation = Operation(name, place, stream, streams.tick(stream))
         written, is_invented = [], False
         for access in accesses:
-            if block := access.block:
+            if (block := access.block) is not None:
                 if block.invented or not block.has_values:
                     is_invented = True
                 if writes := access.writes:

@@ -89,7 +89,7 @@ class History(msgspec.Struct, gc=False):
             live[own] = {region: operation}
         else:
             accesses = live[own]
-            if not accesses.pop(region, None) and len(accesses) == MAX_REGIONS:
+            if accesses.pop(region, None) is None and len(accesses) == MAX_REGIONS:
                 del accesses[next(iter(accesses))]
             accesses[region] = operation
         return len(live) > 1 or (region[2] and len(self.freed) > (own in self.freed))
