@@ -14,7 +14,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import torch
@@ -22,7 +22,7 @@ from torch import Tensor
 
 from .allocator import Block, Span
 from .calls import Call, leaves
-from .machine import Access, Machine, PlainTorch, host_view
+from .machine import MAX_SHARED_VIEWS, Access, Machine, PlainTorch, host_view
 from .origins import in_backward
 from .streams import Action
 
@@ -80,7 +80,7 @@ def is_wanted(machine: Machine, accesses: Sequence[Access]) -> bool:
     """Return whether to follow a skipped operator. Forward and backward passes keep their placeholders."""
     if machine.new_blocks is not None:
         return True
-    if not any(access.has_witness for access in accesses) or in_backward():
+    if in_backward() or not any(access.has_witness for access in accesses):
         return False
     return not (torch.is_grad_enabled() and any(access.tensor.requires_grad for access in accesses))
 
@@ -244,6 +244,7 @@ def _values(span: Span) -> Tensor:
     return _memory(span.start, span.stored_bytes // span.dtype.itemsize, span.dtype)
 
 
+@lru_cache(MAX_SHARED_VIEWS)
 def _memory(address: int, count: int, dtype: torch.dtype) -> Tensor:
     return torch.frombuffer((ctypes.c_char * (count * dtype.itemsize)).from_address(address), dtype=dtype)
 
