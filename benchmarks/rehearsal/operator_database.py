@@ -93,15 +93,15 @@ def compare(entry: Any) -> list[tuple[str, str]]:
 
 
 def drop_floating_values(machine: Any) -> None:
-    access = machine.access
+    accesses = machine.accesses
 
-    def without_values(tensor: torch.Tensor, *options: bool, **named: bool) -> Any:
-        found = access(tensor, *options, **named)
-        if found.block is not None and tensor.is_cuda and tensor.is_floating_point():
-            found.block.has_values = False
+    def without_values(*arguments: Any) -> Any:
+        for each in (found := accesses(*arguments)):
+            if each.block is not None and each.tensor.is_cuda and each.tensor.is_floating_point():
+                each.block.has_values = False
         return found
 
-    machine.access = without_values
+    machine.accesses = without_values
 
 
 def main() -> None:
