@@ -80,7 +80,7 @@ def write_failure(record: FailureRecord) -> None:
     """
     if path := os.environ.get(VARIABLE):
         record = finished_record(record)
-        earlier = _read(Path(path))
+        earlier = read_failure(Path(path))
         if earlier and earlier.kind in (HANG, BROKEN_GPU) and record.kind not in (earlier.kind, BROKEN_GPU):
             return
         with contextlib.suppress(OSError, UnicodeError):
@@ -120,13 +120,13 @@ def withdraw_failure() -> None:
 
 def take_failure(path: Path) -> FailureRecord | None:
     """Read and delete the record in ``path``. Returns None if the rank left none that can be read."""
-    record = _read(path)
+    record = read_failure(path)
     with contextlib.suppress(OSError, UnicodeError):
         path.unlink()
     return record
 
 
-def _read(path: Path) -> FailureRecord | None:
+def read_failure(path: Path) -> FailureRecord | None:
     try:
         content = path.read_bytes()
         return None if refusal_of_json(content, FORMAT) else msgspec.json.decode(content, type=FailureRecord)

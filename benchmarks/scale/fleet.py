@@ -28,6 +28,7 @@ import psutil
 
 from benchmarks.pages import markdown
 from ftruntime.heartbeat import Condition, Vitals
+from ftruntime.launch.hosts import Assignment, RankExit
 from ftruntime.launch.nodes import node_messages as m
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.launch.ranks.processes import raise_file_limit
@@ -49,9 +50,9 @@ class Node:
     def __init__(self, fleet: Fleet, number: int) -> None:
         self._fleet = fleet
         self._name = f"gpu-{number}/1/a"
-        self._exits: tuple[m.RankExit, ...] = ()
+        self._exits: tuple[RankExit, ...] = ()
         self.link: Connection | None = None
-        self.work: m.Assignment | None = None
+        self.work: Assignment | None = None
         self.pids: dict[int, int] = {}
         self.is_silent = False
 
@@ -75,7 +76,7 @@ class Node:
     def end(self, positions: list[int]) -> None:
         for position in positions:
             del self.pids[position]
-            self._exits += (m.RankExit(position, -9, ""),)
+            self._exits += (RankExit(position, -9, ""),)
             self.report()
 
     def _follow(self, order: object, payload: object) -> None:
@@ -156,7 +157,7 @@ class Fleet:
     def is_whole(self) -> bool:
         return len(self.running()) == self.needed
 
-    def has_replaced(self, work: m.Assignment) -> bool:
+    def has_replaced(self, work: Assignment) -> bool:
         lives = {node.work.life for node in self.running() if node.work.replica == work.replica}
         return work.life not in lives and self.is_whole()
 

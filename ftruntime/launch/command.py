@@ -23,7 +23,7 @@ from ftruntime.stores import FORMS
 from ftruntime.wire import Endpoint, Loop
 
 from .job import LaunchedJob, Options
-from .nodes.node import Node
+from .nodes.node import Node, Site
 from .ranks.local_ranks import StartRank, check_script
 from .ranks.parent_death import bound
 from .ranks.signals import on_notice
@@ -250,13 +250,14 @@ def launcher_and_token(launcher: str) -> tuple[Endpoint, str]:
 def run_node(
     at: Endpoint, token: str, job: str, interface: str, command: tuple[str, ...], **more: Any
 ) -> int:
-    """Run a node of the launcher ``at``, and return the command's exit status. ``more`` goes to ``Node``."""
+    """Run a node of the launcher ``at``, and return the command's exit status. ``more`` goes to ``Node``,
+    or to its ``Site``."""
     log_as("node")
-    loop = Loop()
-    if more.get("host"):
-        os.environ["FTHSDP_HOST"] = more["host"]  # for the reports of its ranks
+    loop, site = Loop(), Site(*(more.pop(name, "") for name in Site._fields))
+    if site.host:
+        os.environ["FTHSDP_HOST"] = site.host  # for the reports of its ranks
     try:
-        with contextlib.closing(Node(loop, at, token, job, command, interface, **more)) as this:
+        with contextlib.closing(Node(loop, at, token, job, command, site, interface, **more)) as this:
             on_notice(loop, this.give_notice, more["line"].signal_numbers if more.get("line") else ())
             loop.run()
     except (ConfigError, OSError) as error:

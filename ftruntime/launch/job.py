@@ -14,7 +14,6 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -51,7 +50,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.going_back import describe_saved, saved_step
 from ftruntime.protocol.head import Head
-from ftruntime.protocol.ids import Position, Replica
+from ftruntime.protocol.ids import Replica
 from ftruntime.protocol.store import View
 from ftruntime.resume.first_checkpoint import (
     find,
@@ -62,7 +61,6 @@ from ftruntime.resume.first_checkpoint import (
     names_newest,
     refuse_live_folder,
 )
-from ftruntime.step_count import Earlier
 from ftruntime.stores import Where, where
 from ftruntime.stores.claim import Claim, InUse
 from ftruntime.stores.query import Connect, Unreachable, kept_token, look
@@ -74,24 +72,25 @@ from ._history import Ending
 from ._resume import RECORDS, begin_launch, checked_words, end_launch, next_arguments
 from ._store_history import watch_history
 from ._terms import Term
+from .hosts import Assignment, Exited
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
-from .launcher import FINAL, STATE_WORDS, Launcher, ProcessState
+from .launcher import Launcher
 from .nodes._roll_call import RollCall, listen_error
 from .nodes.node_pool import NodePool
 from .orders.candidates import candidate_of, replica_failed
 from .preflight import refuse_second
 from .ranks.error_output import ErrorOutput
-from .ranks.local_ranks import JobSpec, LocalRanks, StartRank, check_script, job_variables, starter_of
-from .ranks.meeting import MeetingPoint
+from .ranks.families import Families
+from .ranks.local_host import LocalHost
+from .ranks.local_ranks import JobSpec, StartRank, check_script, starter_of
 from .ranks.parent_death import bound
-from .ranks.processes import Process, ThisMachine, raise_file_limit
+from .ranks.processes import raise_file_limit
 from .ranks.signals import after_last_save, on_notice
 from .ranks.torchrun import RankLogs, Torchrun
 from .ranks.warm_ranks import WarmRanks
-from .rules.gpu_loss import GpuLoss, LocalGpus
-from .rules.job_view import JobView
-from .rules.life_end import Ended
-from .rules.supervisor import Limits
+from .rules.failure import Ended
+from .rules.job_view import JobView, ReplicaView
+from .rules.supervisor import FINAL, Limits, ProcessState
 from .store import SupervisedStore
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
@@ -140,7 +139,6 @@ class LaunchedJob:
     """
 
     _term: Term | None = None
-    _resume: tuple[str, ...] = ()  # the arguments of --resume in the present life
 
     def __init__(self, options: Options, start_rank: StartRank | None = None) -> None:
         log_as("launcher")
@@ -177,14 +175,10 @@ class LaunchedJob:
         store = external or Where((Endpoint(self._address, self._store_port),))
         self._spec = _job_spec(options, store, begin_with, self._checkpoints)
         self._loop = Loop()
-        self._machine = ThisMachine(self._loop)
+        self._families = Families(self._loop)
         self._was_interrupted = False
-        self._meetings: dict[Replica, MeetingPoint] = {}  # of the present lives
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
         self._warm = WarmRanks(self._loop, options.command, start_rank or starter_of(line))
-        self._ranks = LocalRanks(
-            options.command, self._token, self._address, self._errors, self._warm.start, self._logs
-        )
         self._view = view = JobView(
             range(options.replicas),
             options.ranks,
@@ -197,10 +191,11 @@ class LaunchedJob:
         self._supervisor = view.supervisor
         self._pool = self._listen_for_nodes(key) if options.ranks_per_node else None
         self._continuity = Continuity(folder, self._checkpoints, begin_with, self._term is not None)
-        self._launcher = self._create_launcher(store, key)
+        self._at = Connect(str(store), options.job, self._token)
+        self._launcher = self._create_launcher()
+        self._reporter = self._launcher.reporter
         if self._term is not None and self._term.number:
-            self._launcher.lost_time.waited_to_start(time.monotonic() - began_s)
-        self._launched_at = time.time()
+            self._reporter.lost_time.waited_to_start(time.monotonic() - began_s)
         self._view.config = _noted_config(options)
         self._loop.after(REVIEW_S, self._review)
         # A late save of an earlier term must not keep this one from beginning.
@@ -208,7 +203,6 @@ class LaunchedJob:
         founds = not self._is_refilled and (
             is_new_term or loses_nothing(folder, self._checkpoints, begin_with)
         )
-        self._at = Connect(str(store), options.job, self._token)
         self._absences = Absences(self._loop, self._at, view, founds)
         self._read_head = partial(read_head, store, key, options.job)
         self._was_signalled = False
@@ -218,33 +212,15 @@ class LaunchedJob:
         # The store comes last, so that no error leaves it running.
         self._store = None if external else self._supervise_store()
 
-    def _create_launcher(self, store: Where, key: bytes) -> Launcher:
-        options = self._options
-        folder = options.folder
-        pool = self._pool
-        ranks = pool or self._ranks
-        journal = Journal(folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes())
-        return Launcher(
-            self._loop,
-            self._view,
-            pool.spawn if pool else self._spawn,
-            store,
-            key,
-            options.job,
-            folder / "lives",
-            journal=journal,
-            changed=self._changed,
-            error=ranks.last_error,
-            hosts=pool or self._machine,
-            gpu_loss=GpuLoss(folder, pool or LocalGpus(options.ranks)) if self._spec.shrinks else None,
-            failure=ranks.take_failure,
-            prepare=self._prepare,
-            start_note=ranks.take_start_note,
-            steps=ranks.steps,
-            joined=self._joined,
-            vitals=ranks.vitals,
-            order_stop=ranks.order_stop,
+    def _create_launcher(self) -> Launcher:
+        options, loop = self._options, self._loop
+        parts = options.command, self._errors, self._warm, self._families, self._logs
+        hosts = self._pool or LocalHost(loop, self._spec, self._token, self._address, *parts)
+        journal = Journal(
+            options.folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes()
         )
+        callbacks = self._changed, self._joined, self._resume_arguments
+        return Launcher(loop, self._view, hosts, self._at, options.folder, journal, *callbacks)
 
     def _open_folder(self, external: Where | None) -> str:
         """Prepare the job's folder, and return the checkpoint with which the job begins, or "". Also find
@@ -335,23 +311,23 @@ class LaunchedJob:
             # their leases. A node leaves them when the time after its SIGTERM runs out.
             for replica in self._pool.hung_up() if self._pool else ():
                 self._launcher.end_lease(replica)
-            self._launcher.history.end_launch()
+            self._reporter.history.end_launch()
             self._hand_over(is_last=True)  # before the term ends, upon which a successor reads it
             self._continuity.close()
             if self._term is not None:
                 self._term.announce("open" if self._view.busy else "ended")
             self._errors.forward()
             if self._succeeded():
-                self._machine.families.release()
+                self._families.release()
             self._withdraw_note()
             if options.resume:
                 end_launch(options.resume, options.folder, self._succeeded())
             head = self._last_head()
             self._note_export(head)
             saved = self._what_is_saved(head)
-            self._launcher.history.note_ending(self._ending(head, saved))  # closing the launcher writes it
+            self._reporter.history.note_ending(self._ending(head, saved))  # closing the launcher writes it
             failures = [*self._offer_skip(), *self._failures()]
-            if summary := self._launcher.lost_time.summary():
+            if summary := self._reporter.lost_time.summary():
                 inform(summary)
             if self._options.replicas > 1 and saved and (versions := self._status_of("mixed_versions")):
                 say(versions)
@@ -362,10 +338,9 @@ class LaunchedJob:
                     (say if self._succeeded() else say_error)(line)
         finally:
             for part in (
-                self._pool,
                 self._absences,
                 self._launcher,
-                self._machine.families,
+                self._families,
                 self._warm,
                 self._store,
                 self._errors,
@@ -461,8 +436,6 @@ class LaunchedJob:
                 self._store_port,
                 self._view,
                 self._adopt,
-                self._earlier,
-                self._resume_arguments,
                 self._read_config,
                 self._term.identity if self._term else None,
             )
@@ -471,49 +444,12 @@ class LaunchedJob:
         inform(f"run on each host: fthsdp node {at} --job {shlex.quote(self._options.job)} -- SCRIPT")
         return pool
 
-    def _adopt(self, replica: Replica, life: int, ranks: dict[Position, Process]) -> bool:
-        return self._launcher.adopt(replica, life, ranks)
-
-    def _earlier(self) -> Earlier | None:
-        return self._supervisor.script.earlier(self._launched_at)
+    def _adopt(self, work: Assignment) -> Exited | None:
+        return self._launcher.adopt(work)
 
     def _resume_arguments(self) -> tuple[str, ...]:
-        """Call this before ``_earlier``, which then includes the work of earlier launches."""
         given, script = self._options, self._supervisor.script
         return next_arguments(given.resume, given.command, given.folder, script) if given.resume else ()
-
-    def _spawn(self, replica: Replica, position: Position, life: int) -> Process:
-        missing = self._view[replica].status.missing
-        if all(before in missing for before in range(position)):  # each life gets a new TCPStore
-            self._resume = self._resume_arguments()
-            if replica in self._meetings:
-                self._meetings.pop(replica).close()
-            at = self._master or Endpoint(self._address, 0)
-            self._meetings[replica] = MeetingPoint(self._loop, at.host, b"", at.port)
-        meeting = self._meetings[replica].endpoint
-        failed_at = self._view[replica].failed_at
-        process = self._ranks.start(
-            self._spec,
-            replica,
-            position,
-            life,
-            meeting,
-            missing,
-            failed_at,
-            (),
-            self._earlier(),
-            self._resume,
-        )
-        self._machine.families.add(replica, process.pid)
-        return process
-
-    def _prepare(self, start: Callable[[], object]) -> None:
-        # A life that saw the stop of an earlier launch would end as done, and the job would lack its replica.
-        then = partial(self._launcher.earlier_stop.when_lifted, start)
-        if self._pool is None:
-            self._warm.prepare(job_variables(self._spec, self._token, self._address), self._spec.ranks, then)
-        else:
-            then()
 
     def _states(self) -> set[ProcessState]:
         return {self._view[replica].state for replica in range(self._options.replicas)}
@@ -522,26 +458,10 @@ class LaunchedJob:
         replicas = range(self._options.replicas)
         return [replica for replica in replicas if self._view[replica].state is ProcessState.AWAY]
 
-    def _changed(self, replica: Replica) -> None:
-        state = self._view[replica].state
-        details = ""
-        has_failed = state in (ProcessState.RESTING, ProcessState.AWAY)
-        if has_failed:
-            # A rank's refusal has just been forwarded in its own line.
-            details = ", " + self._view[replica].reason.partition(": ConfigError: ")[0]
-        elif state is ProcessState.RUNNING and (missing := self._view[replica].status.missing):
-            details = f", shrunk to {self._options.ranks - len(missing)} of {self._options.ranks} ranks"
-        if not (self._supervisor.is_ending and state is ProcessState.RESTING):  # it will not be restarted
-            log = say if details else inform
-            if restart := self._view[replica].life:
-                log(f"replica {replica}, restart {restart}: {STATE_WORDS[state]}{details}")
-            else:
-                what = " started" if state is ProcessState.RUNNING else f": {STATE_WORDS[state]}"
-                log(f"replica {replica}{what}{details}")
-        if has_failed:
+    def _changed(self, changed: ReplicaView) -> None:
+        replica, state = changed.number, changed.state
+        if has_failed := state in (ProcessState.RESTING, ProcessState.AWAY):
             self._doubt_candidate(replica)
-        if self._pool is not None and state in FINAL:
-            self._pool.release(replica)
         is_over = self._states() <= set(FINAL) or (self._supervisor.is_ending and not self._view.busy)
         # Without a last save: whatever the other replicas have trained follows the refused script.
         if is_over or self._is_refused(JOB_REFUSED):
@@ -587,9 +507,8 @@ class LaunchedJob:
         self._hand_over()
 
     def _hand_over(self, is_last: bool = False) -> None:
-        launcher = self._launcher
-        totals = launcher.lost_time.totals(self._loop.now())
-        self._continuity.update(self._view.head, launcher.history, totals, is_last)
+        totals = self._reporter.lost_time.totals(self._loop.now())
+        self._continuity.update(self._view.head, self._reporter.history, totals, is_last)
 
     def _is_refused(self, kind: str) -> bool:
         ends = [self._supervisor[replica].life.end for replica in range(self._options.replicas)]
@@ -615,7 +534,7 @@ class LaunchedJob:
         if not (self._supervisor.is_ending or self._is_superseded):
             reason = f"a launcher on {host} has taken over the job in {self._checkpoints}, so this one ends"
             say_error(reason)
-            self._launcher.history.note_ending(Ending("failed", reason, self._launcher.step))
+            self._reporter.history.note_ending(Ending("failed", reason, self._reporter.step))
             self._is_superseded = True
             self._loop.stop()
 
@@ -627,14 +546,14 @@ class LaunchedJob:
             self._interrupted(number)
         if is_first:
             self._asked_to_stop = reason = f"the launcher got {signal.Signals(number).name}"
-            self._launcher.history.note_ending(Ending("stopping", reason, self._launcher.step))
+            self._reporter.history.note_ending(Ending("stopping", reason, self._reporter.step))
             if number != signal.SIGINT:
                 self._record_preemption(reason)
-            self._launcher.history.store()
+            self._reporter.history.store()
 
     def _record_preemption(self, reason: str) -> None:
         """Store the record at once, because a scheduler may kill the launcher before the ranks have saved."""
-        code, step, history = FailureCause.PREEMPTED, self._launcher.step, self._launcher.history
+        code, step, history = FailureCause.PREEMPTED, self._reporter.step, self._reporter.history
         history.add(
             JobFailure(time.time(), WHOLE_JOB, code, reason, "job_ended", 0, step, (), (host_name(),))
         )
@@ -691,7 +610,7 @@ class LaunchedJob:
 
     def _ending(self, head: Head | None, saved: list[str]) -> Ending:
         """Judge this launch. Exit status 1 does not tell a job that has failed from one that was stopped."""
-        step = head.end.step if head else self._launcher.step
+        step = head.end.step if head else self._reporter.step
         asked = self._asked_to_stop
         if head and head.finished and head.steering.goal is not None:
             if self._succeeded() or not self._script_has_stopped(head):

@@ -149,7 +149,9 @@ def pool_of(loop, folder, term, port=0, **more):
 
 
 def node_of(loop, pool):
-    return contextlib.closing(node.Node(loop, pool.endpoint, TOKEN, "job", ["-"], "", pytest.fail))
+    return contextlib.closing(
+        node.Node(loop, pool.endpoint, TOKEN, "job", ["-"], node.Site(), "", pytest.fail)
+    )
 
 
 def test_a_node_does_not_go_back_to_an_earlier_launcher(tmp_path, monkeypatch, capsys):

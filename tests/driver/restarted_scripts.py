@@ -17,7 +17,7 @@ import torch._dynamo
 import torch.distributed.checkpoint as dcp
 
 from ftruntime import step_count
-from ftruntime.launch.rules.life_end import Cause, Ended, LifeEnd
+from ftruntime.launch.rules.failure import Cause, Ended, Failure
 from ftruntime.launch.rules.plain_script import PlainScript
 from ftruntime.launched_rank import prepare_rank
 
@@ -114,7 +114,7 @@ def checkpoints():
 def outcome(habits):
     rule = PlainScript(is_expected=True, is_asked="asked" in habits)
     rule.see(live(habits, None))
-    assert not rule.failed(LifeEnd("killed", Ended.KILLED), Cause.FAILURE)
+    assert not rule.failed(Failure("killed", Ended.KILLED), Cause.FAILURE)
     before = checkpoints()
     if not live(habits, rule.earlier(0.0)).starts_over:
         return "trains"

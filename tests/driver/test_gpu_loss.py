@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from ftruntime.driver.process import AGAIN
-from ftruntime.failure_record import BROKEN_GPU, FailureRecord
+from ftruntime.failure_record import BROKEN_GPU, FailureRecord, write_failure
 from ftruntime.launch import launcher
 from ftruntime.launch.nodes import node_pool
-from ftruntime.launch.rules.gpu_loss import GpuLoss, is_gpu_loss
+from ftruntime.launch.rules.gpu_loss import is_gpu_loss
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.registry import genesis
@@ -28,8 +28,7 @@ PAIRS = ShrinkRules(((0, 1), (2, 3)), (1, 2))
 
 
 class ShrinkingSite(Site):
-    def gpu_loss(self):
-        return GpuLoss(self.folder, self.pool)
+    shrinks = True
 
     def rules(self, rules):
         write_rules(self.folder / "layouts", rules)
@@ -67,9 +66,10 @@ def site(tmp_path, monkeypatch):
         yield made
 
 
-def test_a_gpu_that_only_the_driver_calls_broken_is_left_out(site):
-    record = FailureRecord(3, BROKEN_GPU, "NVML reports Xid 119")
-    site.launcher._inquest._failure = lambda *rank: record if rank == (0, 0) else None
+def test_a_gpu_that_only_the_driver_calls_broken_is_left_out(site, monkeypatch):
+    environment = next(one for on, one, _ in site.started if (on, one["RANK"]) == ("a", "0"))
+    monkeypatch.setenv("FTHSDP_FAILURE_FILE", environment["FTHSDP_FAILURE_FILE"])
+    write_failure(FailureRecord(3, BROKEN_GPU, "NVML reports Xid 119"))
     site.fail("b")
     site.expect("abb", "ccdd")
     assert len(site.lost()) == 1

@@ -1,4 +1,4 @@
-"""Hosts have records and places: who is charged, who is excluded and returns, and where a replica lies."""
+"""Hosts have records and places: who is blamed, who is excluded and returns, and where a replica lies."""
 
 import contextlib
 import os
@@ -20,6 +20,7 @@ from ftruntime import stalled_disk
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import BROKEN_GPU, COMPUTES_DIFFERENTLY, HANG, FailureRecord, write_failure
+from ftruntime.launch.hosts import RankReport
 from ftruntime.launch.nodes import host_records, node, node_pool
 from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.nodes.node_messages import NodeReport
@@ -27,7 +28,8 @@ from ftruntime.launch.ranks import locality
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import REAL_RANKS
 from ftruntime.launch.rules._cut_off import CutOffHosts, Remedy
-from ftruntime.launch.rules.blame import RankEnd, charge
+from ftruntime.launch.rules.blame import blame
+from ftruntime.launch.rules.failure import Failure
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.holdup import Activity
 from ftruntime.observe.status_text import host_table
@@ -46,29 +48,38 @@ BROKEN_LINK = FailureRecord(3, "RuntimeError", "CUDA error: uncorrectable NVLink
 DEAD_GPU = FailureRecord(3, BROKEN_GPU, "NVML reports Xid 79 for GPU 0: the GPU has fallen off the bus")
 
 
+def left(error="", record=None, start=None):
+    return RankReport(0, error=error, record=record, start=start)
+
+
+def blamed(ends, failed):
+    found = blame(Failure("", statuses=failed), {p: end._replace(rank=p) for p, end in ends.items()})
+    return found.culprits, found.fault
+
+
 @pytest.mark.parametrize(
     ("ends", "failed", "expected"),
     [
-        ({2: RankEnd("uncorrectable ECC error")}, {0: 1}, ((2,), "hardware")),
-        ({0: RankEnd("uncorrectable ECC error"), 1: RankEnd("", DEAD_GPU)}, {0: 1}, ((1,), "hardware")),
-        ({0: RankEnd("unspecified launch failure")}, {0: 1}, ((0,), "crash")),
-        ({1: RankEnd("", FailureRecord(3, HANG, "", culprits=(2,)))}, {0: 1}, ((2,), "hang")),
+        ({2: left("uncorrectable ECC error")}, {0: 1}, ((2,), "hardware")),
+        ({0: left("uncorrectable ECC error"), 1: left("", DEAD_GPU)}, {0: 1}, ((1,), "hardware")),
+        ({0: left("unspecified launch failure")}, {0: 1}, ((0,), "crash")),
+        ({1: left("", FailureRecord(3, HANG, "", culprits=(2,)))}, {0: 1}, ((2,), "hang")),
         (
             {
-                1: RankEnd("", FailureRecord(3, HANG, "", culprits=(2,))),
-                2: RankEnd("", FailureRecord(3, "OSError", "")),
+                1: left("", FailureRecord(3, HANG, "", culprits=(2,))),
+                2: left("", FailureRecord(3, "OSError", "")),
             },
             {1: AGAIN},
             ((2,), "crash"),
         ),
-        ({0: RankEnd("", FailureRecord(3, HANG, ""))}, {0: AGAIN, 1: 1}, ((), "hang")),
-        ({0: RankEnd("", FailureRecord(0, COMPUTES_DIFFERENTLY, ""))}, {0: AGAIN}, ((0, 1, 2), "wrong bits")),
+        ({0: left("", FailureRecord(3, HANG, ""))}, {0: AGAIN, 1: 1}, ((), "hang")),
+        ({0: left("", FailureRecord(0, COMPUTES_DIFFERENTLY, ""))}, {0: AGAIN}, ((0, 1, 2), "wrong bits")),
         ({}, {0: AGAIN, 1: 1, 2: -9}, ((2,), "crash")),
         ({}, {0: AGAIN}, ((), "crash")),
     ],
 )
 def test_a_failure_is_charged_by_its_strongest_evidence(ends, failed, expected):
-    assert charge(dict.fromkeys(range(3), RankEnd()) | ends, failed)[:2] == expected
+    assert blamed(dict.fromkeys(range(3), left()) | ends, failed) == expected
 
 
 WAITS = Activity(0, "a", "it is in barrier", "barrier", waits=True)
@@ -90,9 +101,7 @@ LOADS = Activity(0, "b", "it is in load", "load")
     ],
 )
 def test_a_start_that_hangs_is_charged_to_the_rank_for_which_the_others_wait(notes, failed, expected):
-    assert (
-        charge({position: RankEnd(start=note) for position, note in enumerate(notes)}, failed)[:2] == expected
-    )
+    assert blamed({position: left(start=note) for position, note in enumerate(notes)}, failed) == expected
 
 
 class HostSite(Site):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import subprocess
 import time
-from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -14,14 +13,15 @@ from msgspec.structs import replace
 from fthsdp.cli import main
 from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.launch import launcher
-from ftruntime.launch.inquest import Inquest
+from ftruntime.launch.hosts import LifeReport, RankReport
 from ftruntime.launch.nodes import node, node_pool
 from ftruntime.launch.nodes.node_pool import SILENT_TICKS
 from ftruntime.launch.ranks.local_ranks import JobSpec
+from ftruntime.launch.rules.diagnosis import diagnose
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.store import HeadChanged, LeaseChanged
-from ftruntime.stores import where
+from ftruntime.stores.query import Connect
 from ftruntime.wire import Endpoint, Loop
 from tests.driver.launchers import BareLauncher, view_of
 from tests.driver.test_job_progress import FIRST
@@ -32,6 +32,8 @@ from tests.wire.pair import turn_until
 class Site:
     """Two replicas of two nodes with two ranks each. Nodes are named by letters."""
 
+    shrinks = False
+
     def __init__(self, folder):
         self.loop, self.folder, self.nodes, self.started = Loop(), folder, {}, []
         self.loop.stop = lambda: None  # all share it
@@ -39,18 +41,11 @@ class Site:
 
     def start_launcher(self, at, adopts=False):
         spec = JobSpec("job", 2, 4, 2, "127.0.0.1:1", str(self.folder), "", False)
-        self.view = view = view_of([0, 1], 4, adopts=adopts)
+        self.view = view = view_of([0, 1], 4, adopts=adopts, shrinks=self.shrinks)
         self.pool = pool = node_pool.NodePool(
             self.loop, at, TOKEN.encode(), spec, 0, view, lambda *life: self.launcher.adopt(*life)
         )
-        self.launcher = BareLauncher(
-            self.loop, view, pool.spawn, where(spec.store), TOKEN.encode(), "job", self.folder / "lives",
-            error=pool.last_error, hosts=pool, gpu_loss=self.gpu_loss(),
-            failure=pool.take_failure,
-        )  # fmt: skip
-
-    def gpu_loss(self):
-        return None
+        self.launcher = BareLauncher(self.loop, view, pool, Connect(spec.store, "job", TOKEN), self.folder)
 
     def join(self, names, token=TOKEN, **site):
         for name in names:
@@ -60,7 +55,7 @@ class Site:
                 return self.started[-1][2]
 
             self.nodes[name] = node.Node(
-                self.loop, self.pool.endpoint, token, "job", ["-"], "", start, **site
+                self.loop, self.pool.endpoint, token, "job", ["-"], node.Site(**site), "", start
             )
             self.nodes[name].name = name
             turn_until(self.loop, lambda name=name: name in self.pool._nodes)
@@ -272,7 +267,7 @@ def test_a_restarted_launcher_knows_which_adopted_replica_has_lost_its_lease_bef
     lives = tuple((1, f"{number}/{new.life(number)}/") for number in (0, 1))
     new._watched(HeadChanged(replace(FIRST, incarnations=lives)))
     new._watched(LeaseChanged(MemberId(0, 1), live=True))
-    new._end_hung_lives()
+    new._look()
     assert [site.view.supervisor[number].life.has_lost_lease for number in (0, 1)] == [False, True]
 
 
@@ -315,6 +310,5 @@ def test_bad_input_gives_a_one_line_error(arguments, message):
 @pytest.mark.parametrize("status", [75, -15, -9])
 @pytest.mark.parametrize("line", ["UserWarning: old", "OSError: retried", "rank 0 of replica 0 ends: why"])
 def test_the_reason_for_a_restart_after_a_drain_quotes_no_earlier_warning(status, line):
-    hosts = SimpleNamespace(node_of=lambda *rank: "a", is_reclaimed=lambda _: True, given_up=lambda _: [])
-    inquest = Inquest(hosts, None, lambda *rank: line, lambda *rank: None, lambda *rank: None)
-    assert (line in inquest.life_end(0, {0: status}, {}, False).reason) == line.startswith("rank")
+    report = LifeReport({0: RankReport(0, "a", "a", pid=7, status=status, error=line)}, is_reclaimed=True)
+    assert (line in diagnose(report, view_of([0], 1), 0).reason) == line.startswith("rank")

@@ -1,21 +1,14 @@
 """The variables that the launcher gives a rank for torch, gloo and NCCL."""
 
-import os
-from types import SimpleNamespace
-
-from ftruntime.launch.ranks.local_ranks import JobSpec, LocalRanks
+from ftruntime.launch.hosts import Assignment
+from ftruntime.launch.ranks.local_ranks import JobSpec, job_variables, rank_variables
 from ftruntime.wire import Endpoint
 
 
 def variables(tmp_path, ranks, position, missing=()):
-    given = {}
-    errors = SimpleNamespace(file=lambda name, life, sink: open(os.devnull, "wb"))  # noqa: SIM115
-    starter = LocalRanks(
-        [], "", "127.0.0.1", errors, lambda command, env, stderr: given.update(env) or SimpleNamespace(pid=0)
-    )
     spec = JobSpec("job", 2, ranks, 8, "", str(tmp_path), "", False)
-    starter.start(spec, 1, position, 0, Endpoint("127.0.0.1", 1), missing)
-    return given
+    work = Assignment(1, 0, 0, ranks, Endpoint("127.0.0.1", 1), missing)
+    return job_variables(spec, "", "127.0.0.1") | rank_variables(spec, work, position)
 
 
 def test_a_large_replica_opens_no_full_mesh_of_gloo(tmp_path):

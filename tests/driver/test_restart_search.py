@@ -16,9 +16,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from msgspec.structs import replace
 
 from ftruntime.failure_record import FailureRecord
+from ftruntime.launch.rules.failure import Cause, Ended, Failure
 from ftruntime.launch.rules.job_progress import JobProgress
 from ftruntime.launch.rules.join_deadline import JoinDeadlines
-from ftruntime.launch.rules.life_end import Cause, Ended, LifeEnd
 from ftruntime.launch.rules.plain_script import PlainScript
 from ftruntime.launch.rules.restart_policy import RestartPolicy
 from ftruntime.launch.rules.supervisor import TRIES, Backoff, Limits, ProcessState, Supervisor
@@ -31,12 +31,12 @@ from tests.protocol.builders import head_of, job, train_plan
 CONFIG = job(replicas=3)
 FIRST = head_of(CONFIG, train_plan(CONFIG, 1))
 BACKOFF = Backoff(1.0, 1.0, 300.0)
-KILLED, ERROR = LifeEnd("SIGKILL", Ended.KILLED), LifeEnd("exit 1", Ended.ERROR)
+KILLED, ERROR = Failure("SIGKILL", Ended.KILLED), Failure("exit 1", Ended.ERROR)
 RAISED = ERROR._replace(record=FailureRecord(1, "KeyError", "KeyError"))
-TERMINATED = LifeEnd("SIGTERM", Ended.KILLED, terminated=True)
-UNSTARTED = LifeEnd("it cannot be started", Ended.UNSTARTED)
+TERMINATED = Failure("SIGTERM", Ended.KILLED, terminated=True)
+UNSTARTED = Failure("it cannot be started", Ended.UNSTARTED)
 START_FAILURES = st.sampled_from([KILLED, ERROR, TERMINATED, UNSTARTED])
-FAILURES = st.sampled_from([KILLED, ERROR, RAISED, LifeEnd("hang", Ended.HUNG)])
+FAILURES = st.sampled_from([KILLED, ERROR, RAISED, Failure("hang", Ended.HUNG)])
 REPLICAS = st.integers(0, 2)
 DOOMS = ("fails to start", "hangs at its start", "fails at a step", "rolls back", "has no hosts")
 SEARCH = settings(
@@ -314,7 +314,7 @@ class ResumingScript(RuleBasedStateMachine):
     @rule(
         steps=st.integers(1, 4),
         saves=st.booleans(),
-        end=st.sampled_from([KILLED, ERROR._replace(for_good=True), LifeEnd("exit 75", Ended.LEFT)]),
+        end=st.sampled_from([KILLED, ERROR._replace(for_good=True), Failure("exit 75", Ended.LEFT)]),
     )
     def fail(self, steps, saves, end):
         if self.policy.may_start(0):

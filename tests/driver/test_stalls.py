@@ -7,7 +7,7 @@ from ftruntime.checkpoints.notes import write_note
 from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import ON_HOST, Cleanup, Condition, RankError, Vitals
 from ftruntime.launch._stall_note import FILE, StallNote
-from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, Limits, ProcessState, Supervisor
+from ftruntime.launch.rules.supervisor import Backoff, Ended, Failure, Limits, ProcessState, Supervisor
 from ftruntime.protocol.head import Checkpoint, Commit
 from ftruntime.step_count import StepCount
 from tests.protocol.builders import head_of, job, lives, train_plan
@@ -15,7 +15,7 @@ from tests.protocol.builders import head_of, job, lives, train_plan
 CONFIG = job()
 FIRST = head_of(CONFIG, train_plan(CONFIG, 1, lives(0)))
 BACKOFF = Backoff(1.0, 1.0, 300.0)
-HUNG = LifeEnd("it hangs", Ended.HUNG)
+HUNG = Failure("it hangs", Ended.HUNG)
 LOADER, OTHER_LINE, COLLECTIVE = ON_HOST | 1, ON_HOST | 2, 3
 
 
@@ -136,7 +136,7 @@ def test_a_replica_that_cannot_save_gets_the_full_limit_unless_it_is_saved(
     replica.show(replica.step, is_saved)
     assert replica.ended_after_s(Condition[name]) in (limit_s, limit_s + 1)
     stuck = replica.stuck
-    assert (stuck.code, stuck.culprit, stuck.limit.setting, stuck.limit.seconds) == (
+    assert (stuck.code, min(stuck.culprits, default=None), stuck.limit.setting, stuck.limit.seconds) == (
         code,
         culprit,
         setting,
@@ -204,7 +204,7 @@ def test_a_suspended_rank_gets_no_more_time_at_its_second_attempt():
 
 @pytest.mark.parametrize("how", [{"lost_host": True}, {"terminated": True}], ids=str)
 def test_max_restarts_counts_a_preemption_only_without_a_trainer(how):
-    end = LifeEnd("SIGTERM", Ended.KILLED, **how)
+    end = Failure("SIGTERM", Ended.KILLED, **how)
     assert OnlyReplica(max_restarts=0).restarts(end)
     plain = Supervisor([0], BACKOFF, Limits(max_restarts=0, is_plain=True))
     plain.started(0, 0.0)

@@ -7,11 +7,11 @@ import random
 import pytest
 
 from ftruntime.failure_record import FailureRecord
-from ftruntime.launch.rules.supervisor import Backoff, Ended, LifeEnd, Limits, ProcessState, Supervisor
+from ftruntime.launch.rules.supervisor import Backoff, Ended, Failure, Limits, ProcessState, Supervisor
 from ftruntime.step_count import StepCount
 
-BROKEN_GPU = LifeEnd("uncorrectable ECC", Ended.ERROR, node="a", gpu_error=True)
-BAD_SCRIPT = LifeEnd("ImportError", Ended.ERROR, node="a")
+BROKEN_GPU = Failure("uncorrectable ECC", Ended.ERROR, node="a", gpu_error=True)
+BAD_SCRIPT = Failure("ImportError", Ended.ERROR, node="a")
 
 
 def supervisor(tries=2):
@@ -114,7 +114,7 @@ def test_a_gpu_error_that_the_job_does_not_get_past_is_never_blamed_on_the_node(
 
 def test_a_revived_replica_gets_all_its_tries_again():
     made = supervisor()
-    end = LifeEnd("OSError", Ended.ERROR, record=FailureRecord(40, "OSError", "no such folder"))
+    end = Failure("OSError", Ended.ERROR, record=FailureRecord(40, "OSError", "no such folder"))
     for _ in range(2):
         assert not made.revive(0)
         assert [live(made, 0, end).state for _ in range(2)] == [ProcessState.RESTING, ProcessState.AWAY]
@@ -138,7 +138,7 @@ def test_replicas_grow_one_at_a_time_and_after_those_that_restart():
     made.started(1, 0.0, (1,))
     made.set_growing(1, True)
     assert not made.may_grow(0)
-    made.failed(1, LifeEnd("it grows", Ended.LEFT), 1.0)
+    made.failed(1, Failure("it grows", Ended.LEFT), 1.0)
     made.gone(1)
     made.placed(1)
     assert made.may_grow(0)
@@ -147,9 +147,9 @@ def test_replicas_grow_one_at_a_time_and_after_those_that_restart():
 def test_a_replica_that_has_worked_once_is_never_given_up_for_failures_without_a_place():
     chance = random.Random(0)
     made = supervisor()
-    live(made, 0, LifeEnd("killed", Ended.KILLED), registered=True, seconds=100.0)
+    live(made, 0, Failure("killed", Ended.KILLED), registered=True, seconds=100.0)
     for _ in range(2000):
-        end = LifeEnd("failed", chance.choice(list(Ended)), lost_gpu=chance.random() < 0.3)
+        end = Failure("failed", chance.choice(list(Ended)), lost_gpu=chance.random() < 0.3)
         verdict = live(made, 0, end, chance.random() < 0.5, chance.random() * 60, chance.choice([(), (1,)]))
         assert verdict.state is ProcessState.RESTING and 1.0 <= made.next_rest_s(0, 1.0) <= 300.0
 
@@ -159,7 +159,7 @@ def test_by_default_only_a_second_short_life_in_a_row_waits():
     rests = []
     for lasted_s in (1.0, 1.0, 1.0, 100.0, 1.0):
         supervisor.started(0, 0.0)
-        supervisor.failed(0, LifeEnd("killed", Ended.KILLED), lasted_s)
+        supervisor.failed(0, Failure("killed", Ended.KILLED), lasted_s)
         supervisor.gone(0)
         rests.append(supervisor.next_rest_s(0, lasted_s))
     assert rests == [0.0, 1.0, 2.0, 0.0, 0.0]
@@ -168,7 +168,7 @@ def test_by_default_only_a_second_short_life_in_a_row_waits():
 def test_short_phases_of_a_script_are_neither_delayed_nor_given_up():
     made = Supervisor([0], Backoff(1.0, 1.0, 300.0, first_is_free=True), Limits(2, max_restarts=0))
     for _ in range(12):
-        verdict = live(made, 0, LifeEnd("it begins the next phase", Ended.PHASE_OVER), registered=True)
+        verdict = live(made, 0, Failure("it begins the next phase", Ended.PHASE_OVER), registered=True)
         assert (verdict.state, made.next_rest_s(0, 1.0)) == (ProcessState.RESTING, 0.0)
 
 
@@ -176,7 +176,7 @@ def test_only_a_job_that_cannot_train_gives_up_waiting_for_hosts():
     made = supervisor()
     made.lacks_hosts(1, 0.0)
     assert not made.cannot_go_on(2, 1e6), "its first hosts may wait in a queue"
-    live(made, 0, LifeEnd("lost", Ended.KILLED, lost_host=True), seconds=1e6)
+    live(made, 0, Failure("lost", Ended.KILLED, lost_host=True), seconds=1e6)
     assert [bool(made.cannot_go_on(2, 1e6 + seconds)) for seconds in (599, 601)] == [False, True]
     assert not made.cannot_go_on(1, 2e6)
 
@@ -184,7 +184,7 @@ def test_only_a_job_that_cannot_train_gives_up_waiting_for_hosts():
 @pytest.mark.parametrize(("seconds", "state"), [(60, ProcessState.RESTING), (3600, ProcessState.AWAY)])
 def test_a_script_whose_steps_are_not_seen_survives_only_the_preemption_of_its_start(seconds, state):
     made = Supervisor([0], Backoff(1.0, 1.0, 300.0), Limits(is_plain=True))
-    assert live(made, 0, LifeEnd("lost", Ended.KILLED, lost_host=True), seconds=seconds).state is state
+    assert live(made, 0, Failure("lost", Ended.KILLED, lost_host=True), seconds=seconds).state is state
 
 
 @pytest.mark.parametrize(("is_watched", "state"), [(True, ProcessState.RESTING), (False, ProcessState.AWAY)])
@@ -192,4 +192,4 @@ def test_a_script_that_fails_before_any_step_is_restarted_if_its_files_can_be_gu
     made = Supervisor([0], Backoff(1.0, 1.0, 300.0), Limits(is_plain=True))
     made.started(0, 0.0)
     made.see_steps(0, StepCount(is_watched=is_watched))
-    assert made.failed(0, LifeEnd("exited with 1", Ended.ERROR), 5.0).state is state
+    assert made.failed(0, Failure("exited with 1", Ended.ERROR), 5.0).state is state

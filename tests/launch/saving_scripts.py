@@ -35,7 +35,7 @@ import torch.distributed.checkpoint as dcp
 
 from ftruntime import step_count
 from ftruntime.launch import _resume
-from ftruntime.launch.rules.life_end import Cause, Ended, LifeEnd
+from ftruntime.launch.rules.failure import Cause, Ended, Failure
 from ftruntime.launch.rules.plain_script import PlainScript
 from ftruntime.launched_rank import prepare_rank
 from ftruntime.script_saves._recorder import VARIABLE as SAVE_RECORDS
@@ -394,7 +394,7 @@ def history(seed):
             return
         if not log and habits.saves_first and arguments and arguments[0].endswith("/tmp.pt"):
             # It was given a whole draft, and has reused that name before loading. The next start must do.
-            assert not rule.failed(LifeEnd("exited", Ended.ERROR), Cause.FAILURE), where
+            assert not rule.failed(Failure("exited", Ended.ERROR), Cause.FAILURE), where
             yield "met: a start that destroys the draft that it is given"
             continue
         if not log or count.starts_over:  # it could not load what it was given, or the check has stopped it
@@ -415,7 +415,7 @@ def history(seed):
             finished.update([step] * (what == "saved" or (what, then) == ("closed", "trained")))
             has_saved |= bool(finished)
         rule.see(count)
-        assert not rule.failed(LifeEnd("killed", Ended.KILLED), Cause.FAILURE), where
+        assert not rule.failed(Failure("killed", Ended.KILLED), Cause.FAILURE), where
         rule.see(step_count.StepCount())
         if is_requeued := draws.random() < 0.5:
             rule = PlainScript(is_expected=True, is_asked=habits.is_asked)

@@ -10,16 +10,18 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from ftruntime.failure_record import COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, HANG, FailureRecord
 from ftruntime.heartbeat import Cleanup, RankError, Slot
-from ftruntime.launch.inquest import Inquest
+from ftruntime.launch.hosts import LifeReport, RankReport
 from ftruntime.launch.ranks import _exit_watch, traffic
 from ftruntime.launch.ranks.families import WORKING_BYTES_PER_S, WORKING_SHARE
+from ftruntime.launch.rules.diagnosis import diagnose
+from ftruntime.launch.rules.failure import Failure
 from ftruntime.step_count import StepCount, step_counter
+from tests.driver.launchers import view_of
 
 LIBRARY = {"__name__": "torch.distributed.distributed_c10d"}
 exec("def barrier(meanwhile):\n    return meanwhile()", LIBRARY)
@@ -365,9 +367,7 @@ def test_a_pool_is_waited_for_like_any_thread_once_the_pools_of_the_runtime_have
     [(None, "OSError"), (HANG, "OSError"), (COMPUTES_DIFFERENTLY,) * 2, (DAMAGED_CHECKPOINT, None)],
 )
 def test_a_blocked_exit_keeps_what_the_rank_has_recorded(stored, kept):
-    hosts = SimpleNamespace(node_of=lambda *rank: "a", is_reclaimed=lambda _: False, given_up=lambda _: [])
-    record = stored and FailureRecord(3, stored, "why")
-    inquest = Inquest(hosts, None, lambda *rank: "", lambda *rank: record, lambda *rank: None)
-    inquest.cannot_exit(0, describe(OSError()))
-    end = inquest.life_end(0, {0: 1}, {}, False)
+    record, view = stored and FailureRecord(3, stored, "why"), view_of([0], 1)
+    view.supervisor.blocked_error = lambda replica: describe(OSError())
+    end = diagnose(LifeReport({0: RankReport(0, "a", "a", record=record)}), view, 0, Failure("it is overdue"))
     assert (end.record and end.record.kind, end.node) == (kept, "a" if kept else "")

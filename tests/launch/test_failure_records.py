@@ -10,17 +10,18 @@ from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure, Limit
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import HANG, FailureRecord
 from ftruntime.launch._history import FILE, MAX_FAILURES, HistoryKeeper, read_history
-from ftruntime.launch.rules._diagnosis import Diagnosis, Evidence, diagnose
-from ftruntime.launch.rules.blame import RankEnd, charge
-from ftruntime.launch.rules.life_end import Ended, LifeEnd
+from ftruntime.launch.hosts import LifeReport, RankReport
+from ftruntime.launch.rules.diagnosis import diagnose
+from ftruntime.launch.rules.failure import Cause, Ended, Failure
 from ftruntime.observe.report import Board, Report, fitted
 from ftruntime.observe.status import status
 from ftruntime.protocol.store import View
+from tests.driver.launchers import view_of
 
 LIMIT = Limit("FTHSDP_HANG_SECONDS", 600)
 ERROR = FailureRecord(3, "RuntimeError", "RuntimeError: node a does not answer, and was ended by SIGKILL")
 WAITS_FOR_1 = FailureRecord(3, HANG, "it waits for rank 1", culprits=(1,), limit=LIMIT)
-LOST = Diagnosis(FailureCause.LOST_HOST, (1,))
+LOST = Failure("", code=FailureCause.LOST_HOST, named=(1,))
 
 
 @pytest.mark.parametrize(
@@ -34,15 +35,21 @@ LOST = Diagnosis(FailureCause.LOST_HOST, (1,))
         (Ended.KILLED, {1: -signal.SIGTERM}, None, {}, ("preempted", (1,), None)),
         (Ended.LEFT, {0: AGAIN}, None, {"was_asked": True}, ("preempted", (), None)),
         (Ended.LEFT, {0: AGAIN}, None, {}, ("left", (0,), None)),
-        (Ended.LEFT, {0: AGAIN}, WAITS_FOR_1, {"of_hosts": LOST}, ("lost_host", (1,), None)),
-        (Ended.ERROR, {0: 1}, ERROR, {"of_hosts": LOST}, ("lost_host", (1,), None)),
+        (Ended.LEFT, {0: AGAIN}, WAITS_FOR_1, {"loss": LOST}, ("lost_host", (1,), None)),
+        (Ended.ERROR, {0: 1}, ERROR, {"loss": LOST}, ("lost_host", (1,), None)),
         (Ended.UNSTARTED, {}, None, {}, ("not_started", (), None)),
     ],
 )
 def test_the_strongest_evidence_gives_the_code_and_the_ranks(how, failed, record, more, expected):
-    charged = charge({0: RankEnd(record=record), 1: RankEnd()}, failed)
-    found = diagnose(Evidence(LifeEnd("", how, record=record), failed, charged, **more))
-    assert (found.code, found.positions, found.limit) == expected
+    view = view_of([0], 2)
+    view.supervisor.started(0, 0.0)
+    view.supervisor.failed(0, Failure("", how, record=record, statuses=failed), 1.0)
+    view.supervisor.gone(0)
+    if more.get("was_asked"):
+        view.supervisor.announced(0, Cause.PREEMPTED)
+    ranks = {0: RankReport(0, record=record), 1: RankReport(1)}
+    found = diagnose(LifeReport(ranks, loss=more.get("loss")), view, 0)
+    assert (found.code, found.named, found.limit) == expected
 
 
 def failure(time=1.0, replica=0, reason="rank 0 was ended by SIGKILL", **more):

@@ -8,8 +8,9 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from ftruntime.heartbeat import Cleanup, Vitals
+from ftruntime.launch.hosts import Assignment
 from ftruntime.launch.nodes._report_reader import Advance, ReportReader
-from ftruntime.launch.nodes.node_messages import Assignment, NodeReport
+from ftruntime.launch.nodes.node_messages import NodeReport
 from ftruntime.launch.nodes.node_pool import SILENT_TICKS, NodePool
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.wire import Endpoint, Loop
@@ -26,12 +27,11 @@ class Fleet:
         job = JobSpec("job", 2, HOSTS, 1, "", str(folder), "", False)
         view = view_of([0, 1], HOSTS, adopts=True)
         self.pool = NodePool(Loop(), Endpoint("127.0.0.1", 0), b"x" * 16, job, 0, view, self._adopt)
-        self.ranks, self.links = {}, {}
+        self.exits, self.links = [], {}
         self.connect("spare")
 
-    def _adopt(self, replica, life, ranks):
-        self.ranks |= {(replica, position): rank for position, rank in ranks.items()}
-        return True
+    def _adopt(self, work):
+        return lambda ended, is_last: self.exits.append((work.replica, ended.position))
 
     def connect(self, seat):
         self.links[seat] = SimpleNamespace(send=lambda frame: None, close=lambda: None)
@@ -54,7 +54,7 @@ class Fleet:
             self.tick()
 
     def given_up(self):
-        return [seat for seat, rank in self.ranks.items() if rank.poll() is not None]
+        return sorted(self.exits)
 
 
 @pytest.fixture

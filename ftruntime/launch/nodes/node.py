@@ -13,10 +13,10 @@ import re
 import secrets
 import signal
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -24,19 +24,15 @@ from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import JOB_REFUSED, FailureRecord
 from ftruntime.heartbeat import Vitals
 from ftruntime.launch._resume import judge_on_node
+from ftruntime.launch.hosts import Assignment, RankExit
 from ftruntime.launch.ranks.error_output import ErrorOutput
+from ftruntime.launch.ranks.families import Families
 from ftruntime.launch.ranks.host_check import HostCheck
-from ftruntime.launch.ranks.local_ranks import (
-    JobSpec,
-    LocalRanks,
-    StartRank,
-    check_script,
-    job_variables,
-    starter_of,
-)
+from ftruntime.launch.ranks.local_host import LocalHost
+from ftruntime.launch.ranks.local_ranks import JobSpec, StartRank, check_script, job_variables, starter_of
 from ftruntime.launch.ranks.locality import _visible_gpus, gpu_cores, own_place
 from ftruntime.launch.ranks.meeting import MeetingPoint
-from ftruntime.launch.ranks.processes import Process, ThisMachine, kill_all, raise_file_limit, rank_of
+from ftruntime.launch.ranks.processes import Process, kill_all, raise_file_limit, rank_of, watch
 from ftruntime.launch.ranks.signals import after_last_save
 from ftruntime.launch.ranks.torchrun import RankLogs, Torchrun
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
@@ -54,7 +50,7 @@ from ftruntime.wire.interface import local_address
 
 from ._own_folder import forget_config, own_folder, read_config, refusal_of_own_folder
 from .compile_caches import CompileCaches, cache_folders
-from .node_messages import HEARTBEAT_S, Assignment, CopyCaches, JobOver, NodeOrder, NodeReport, RankExit
+from .node_messages import HEARTBEAT_S, CopyCaches, JobOver, NodeOrder, NodeReport
 
 SILENT_S: Final = 10.0  # the node reconnects if the launcher's host acknowledges nothing for this long
 REPEAT_S: Final = 10.0  # interval between messages about an unreachable launcher
@@ -62,6 +58,14 @@ CHECK_S: Final = 30.0  # interval between the checks of an idle host
 SUCCESSOR_S: Final = 5.0  # interval between looks for a later launcher under the same name
 DIALS_PER_S: Final = 50  # for that, by all nodes without a leader; a leader makes its whole replica save
 _decode = decoder(NodeOrder, CopyCaches, JobOver)
+
+
+class Site(NamedTuple):
+    """The options of ``fthsdp node`` that describe its machine."""
+
+    host: str = ""
+    place: str = ""
+    check: str = ""
 
 
 class Node:
@@ -72,7 +76,6 @@ class Node:
 
     interface:  the network interface on which ranks listen; "" means the one that reaches the launcher
     start_rank: starts the process of a rank; by default it is forked from a warm process
-    host, place, check:  the options of ``fthsdp node``
     line:       this host's torchrun line, which takes the place of the launcher's
     """
 
@@ -83,14 +86,13 @@ class Node:
         token: str,
         job: str,
         command: Sequence[str],
+        site: Site,
         interface: str = "",
         start_rank: StartRank | None = None,
-        host: str = "",
-        place: str = "",
-        check: str = "",
         line: Torchrun | None = None,
     ) -> None:
         check_script(command, line)
+        host, place, check = site
         self._line = line
         self._master_port = line.master.port if line and line.master and line.node_rank == 0 else 0
         self._logs: RankLogs | None = None
@@ -126,8 +128,7 @@ class Node:
         self._assignment: Assignment | None = None
         self._alive: dict[Position, Process] = {}
         self._exits: list[RankExit] = []
-        self._steps: Callable[[], StepCount] = StepCount  # returns those of the present assignment
-        self._ranks: LocalRanks | None = None
+        self._host: LocalHost | None = None  # runs the ranks of the present assignment
         self._vitals = Vitals()
         self._unchanged_s = self._unchanged_at_join_s = 0.0  # of the vitals
         self._stops = 0  # that the ranks were told of
@@ -135,7 +136,7 @@ class Node:
         self._has_succeeded = False  # the script has, here; what it has started may run on
         self._started: Assignment | None = None  # the newest one that had ranks
         self._leaving = False
-        self._machine = ThisMachine(loop)
+        self._families = Families(loop)
         self._computes = True
         if self._hang_s < math.inf:
             self._look_for_work()
@@ -164,7 +165,10 @@ class Node:
                 process.terminate()
         elif self._assignment is not None and self._interrupted != self._assignment:
             self._interrupted = self._assignment
-            self._machine.interrupt(self._assignment.replica, number)
+            self._families.interrupt(self._assignment.replica, number)
+
+    def _steps(self) -> StepCount:
+        return self._host.steps(self._started.replica) if self._host and self._started else StepCount()
 
     def _is_plain(self) -> bool:
         count = self._steps()
@@ -174,8 +178,8 @@ class Node:
         """Kill the ranks that are left."""
         kill_all(self._alive.values())
         if self._has_succeeded and self.status == 0:
-            self._machine.families.release()
-        self._machine.families.close()
+            self._families.release()
+        self._families.close()
         self._check.close()
         if self._caches is not None:
             self._caches.close()
@@ -286,8 +290,8 @@ class Node:
         return SILENT_S if line.is_plain and not order.job.max_restarts else line.join_s or self._hang_s
 
     def _heartbeat(self) -> None:
-        if self._alive and self._ranks is not None and self._assignment is not None:
-            before, self._vitals = self._vitals, self._ranks.vitals(self._assignment.replica)
+        if self._alive and self._host is not None and self._assignment is not None:
+            before, self._vitals = self._vitals, self._host.vitals(self._assignment.replica)
             self._unchanged_s += HEARTBEAT_S
             if (before.condition, before.advances) != (self._vitals.condition, self._vitals.advances):
                 self._unchanged_s = self._unchanged_at_join_s = 0.0
@@ -296,7 +300,7 @@ class Node:
 
     def _look_for_work(self) -> None:
         work = self._assignment
-        self._computes = work is not None and self._machine.computes(work.replica)
+        self._computes = work is not None and self._families.computes(work.replica)
         self._loop.after(self._hang_s / LOOKS, self._look_for_work)
 
     def _check_if_idle(self) -> None:
@@ -373,7 +377,7 @@ class Node:
             if self._started is None or (self._has_succeeded and order.assignment in (None, self._started)):
                 prepare()
             else:
-                self._machine.sweep(self._started.replica, prepare)
+                self._families.sweep(self._started.replica, prepare)
         self._signal(order)
 
     def _take_assignment(self) -> None:
@@ -389,7 +393,7 @@ class Node:
             return
         self._assignment = work
         self._exits = []
-        self._steps = StepCount
+        self._host = None
         self._vitals, self._stops = Vitals(), 0
         self._computes = True
         if work is None:
@@ -411,8 +415,8 @@ class Node:
                 process.kill()
         elif order.action != "run" and not self._leaving:
             self._ask_to_leave(order.signal or signal.SIGTERM)
-        elif order.stops > self._stops and self._ranks is not None and order.assignment is not None:
-            self._ranks.order_stop(order.assignment.replica)
+        elif order.stops > self._stops and self._host is not None and order.assignment is not None:
+            self._host.signal(order.assignment.replica, "save")
         self._stops = order.stops
 
     def _job_here(self, order: NodeOrder) -> JobSpec:
@@ -468,15 +472,13 @@ class Node:
             with contextlib.suppress(OSError):  # ranks that come before their sponsor are refused, and retry
                 self._sponsor.wait(HEARTBEAT_S)
         self._errors = ErrorOutput(self._loop, Path(job.folder, "errors"), job.history)
-        ranks = self._ranks = LocalRanks(
-            self._command, self._token, self._address, self._errors, self._warm.start, self._logs
-        )
+        parts = self._errors, self._warm, self._families, self._logs
+        host = self._host = LocalHost(self._loop, job, self._token, self._address, self._command, *parts)
         first = rank_of(work.first)
         restart = f", restart {work.life}," if work.life else ""
         inform(f"node {self.name} runs replica {work.replica}{restart} from rank {first} on")
         self._started = work
         self._has_succeeded = False
-        self._steps = partial(ranks.steps, work.replica)
         for position in work.positions:
             if self._loop.now() >= self._reported_at + HEARTBEAT_S:
                 self._report()  # starting many ranks takes so long that the node would count as silent
@@ -485,31 +487,17 @@ class Node:
                     self._meeting = MeetingPoint(self._loop, self._address, self._key, self._master_port)
                 if work.serves_meeting and (self._meeting is None or self._meeting.endpoint != work.meeting):
                     raise OSError(f"{work.meeting} was used by an earlier life")
-                process = ranks.start(
-                    job,
-                    work.replica,
-                    position,
-                    work.life,
-                    work.meeting,
-                    work.missing,
-                    work.failed_at,
-                    work.place,
-                    work.earlier,
-                    work.resume,
-                )
+                process = host.spawn(work, position)
             except OSError as error:
                 self._exits.append(RankExit(position, 1, f"it cannot be started: {error}"))
                 continue
             self._alive[position] = process
-            self._machine.families.add(work.replica, process.pid)
-            self._machine.watch(process, partial(self._exited, ranks, work, position))
+            watch(self._loop, process, partial(self._exited, host, work, position))
 
-    def _exited(self, ranks: LocalRanks, work: Assignment, position: Position) -> None:
-        status = self._alive.pop(position).wait(SILENT_S)
-        rank = work.replica, position
-        left = ranks.last_error(*rank), ranks.take_failure(*rank), ranks.take_start_note(*rank)
-        self._exits.append(RankExit(position, status, *left))
-        self._vitals = self._vitals._replace(due=ranks.due(work.replica))
+    def _exited(self, host: LocalHost, work: Assignment, position: Position) -> None:
+        del self._alive[position]
+        self._exits.append(host.exit_of(work.replica, position))
+        self._vitals = self._vitals._replace(due=host.due(work.replica))
         self._report()
         if self._alive:
             return

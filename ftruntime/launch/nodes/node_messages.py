@@ -7,61 +7,17 @@ from typing import Final, Literal
 
 import msgspec
 
-from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Vitals
+from ftruntime.launch.hosts import Assignment, RankExit
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.observe._uncheckable import Loss
-from ftruntime.observe.holdup import Activity
 from ftruntime.placement import Place
-from ftruntime.protocol.ids import Position, Replica
-from ftruntime.step_count import Earlier, StepCount
+from ftruntime.protocol.ids import Position
+from ftruntime.step_count import StepCount
 from ftruntime.wire import Endpoint
 
 HEARTBEAT_S: Final = 1.0
 Action = Literal["run", "notice", "interrupt", "kill"]
-
-
-class Assignment(msgspec.Struct, frozen=True):
-    """The ranks that one node runs: ``count`` positions, starting at ``first``, of one life of a replica.
-
-    meeting:  the address of the replica's TCPStore
-    missing:  positions of the whole replica that get no process, because their GPUs are lost
-    failed_at:  the Unix time at which the previous life failed, or 0
-    place:    where the replica as a whole lies in the network
-    earlier:  the work that a script without a Trainer has to continue
-    resume:   the arguments that name that script's checkpoint
-    """
-
-    replica: Replica
-    life: int
-    first: Position
-    count: int
-    meeting: Endpoint
-    missing: tuple[Position, ...] = ()
-    failed_at: float = 0.0
-    place: Place = ()
-    earlier: Earlier | None = None
-    resume: tuple[str, ...] = ()
-
-    @property
-    def positions(self) -> list[Position]:
-        return [p for p in range(self.first, self.first + self.count) if p not in self.missing]
-
-    @property
-    def serves_meeting(self) -> bool:
-        """Whether this node hosts the replica's TCPStore, which is so if it runs the lowest position."""
-        return sum(position < self.first for position in self.missing) == self.first
-
-
-class RankExit(msgspec.Struct, frozen=True):
-    """Tells the launcher how a rank ended: its exit status, last printed error and failure record, and what
-    it was doing if its start was slow (``blame.RankEnd``)."""
-
-    position: Position
-    status: int
-    error: str
-    failure: FailureRecord | None = None
-    start: Activity | None = None
 
 
 class NodeReport(msgspec.Struct, frozen=True, tag=True):

@@ -42,23 +42,23 @@ from typing import Final
 import msgspec
 
 from ftruntime._failure_causes import FailureCause, Limit
-from ftruntime.failure_record import FailureRecord
 from ftruntime.heartbeat import Condition, Vitals, combined
+from ftruntime.launch.hosts import Assignment, Exited, Hosts, LifeReport, RankExit, RankReport, Signal
 from ftruntime.launch.ranks.local_ranks import JobSpec
-from ftruntime.launch.ranks.processes import Process, rank_of
+from ftruntime.launch.ranks.processes import rank_of
 from ftruntime.launch.rules._cut_off import SUSPECT_S, CutOffHosts, Remedy
-from ftruntime.launch.rules._diagnosis import Diagnosis
-from ftruntime.launch.rules.blame import Charge
+from ftruntime.launch.rules.failure import Failure
 from ftruntime.launch.rules.job_view import JobView
+from ftruntime.launch.rules.supervisor import FINAL, Blame, ProcessState
 from ftruntime.observe import inform, say, short
 from ftruntime.observe._uncheckable import Loss, loss_in
-from ftruntime.observe.holdup import Activity
+from ftruntime.observe.report import host_name
 from ftruntime.observe.status_text import hosts_text
 from ftruntime.placement import Host, Place, is_scattered, place_replica
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.ids import Position, Replica
+from ftruntime.protocol.ids import Position, Replica, Step
 from ftruntime.stalled_disk import RUN_FOLDER
-from ftruntime.step_count import Earlier, StepCount, merged
+from ftruntime.step_count import StepCount, merged
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity
 
 from ._own_folder import note_at_launcher, refusal_of_own_folder
@@ -67,12 +67,10 @@ from .host_records import RETURNS, Excluder, HostRecords
 from .node_messages import (
     HEARTBEAT_S,
     Action,
-    Assignment,
     CopyCaches,
     JobOver,
     NodeOrder,
     NodeReport,
-    RankExit,
 )
 
 # Time is counted in ticks of HEARTBEAT_S, because ticks stand still while the launcher is suspended.
@@ -88,7 +86,7 @@ BATCH_NODES: Final = 1024  # from so many nodes on, their reports are read in ba
 BATCH_S: Final = 0.01  # between two batches, and so the most by which one delays any event
 FINISH_S: Final = 3.0  # how long nodes may take to disconnect at the end of the job
 SCATTERED: Final = "waits for more nodes to join, so that it can lie in one domain"
-Adopt = Callable[[Replica, int, dict[Position, Process]], bool]
+Adopt = Callable[[Assignment], Exited | None]
 
 
 @dataclass(eq=False, slots=True)
@@ -135,45 +133,20 @@ class _Part:
     failed_unheard: bool = False
     is_lost: bool = False
     is_given_up: bool = False
-    loss: Diagnosis | None = None
+    loss: Failure | None = None
     steps: StepCount = field(default_factory=StepCount)
-    ranks: dict[Position, RemoteRank] = field(default_factory=dict)
+    ranks: dict[Position, int] = field(default_factory=dict)  # their pids
+    exits: dict[Position, RankExit] = field(default_factory=dict)
     living: int = 0  # the ranks without an exit
 
 
-class RemoteRank:
-    """A rank on a node, with the interface of a local ``Process``. A signal reaches all ranks of that
-    node."""
-
-    def __init__(self, order: Callable[[Action], None]) -> None:
-        self._order = order
-        self.pid = 0
-        self.exit: RankExit | None = None
-        self.exited: Callable[[], object] = lambda: None
-
-    def poll(self) -> int | None:
-        return None if self.exit is None else self.exit.status
-
-    def wait(self, timeout: float) -> int:
-        """Return the exit status without waiting, because the node waits for its own child processes."""
-        return -signal.SIGKILL if self.exit is None else self.exit.status
-
-    def terminate(self) -> None:
-        self._order("notice")
-
-    def kill(self) -> None:
-        self._order("kill")
-
-
-class NodePool:
+class NodePool(Hosts):
     """Listens for nodes at the address ``at``, and places replicas on them.
 
     It implements the launcher's ``Hosts`` interface. Raises OSError if it cannot listen.
 
     store_port:  the port of the store on this host, or 0 if ``job.store`` is elsewhere
     adopt:       a callback that takes over the running ranks of an earlier launcher, if there was one
-    earlier:     returns the work that a script without a Trainer has to continue
-    resume:      returns that script's arguments for the life that begins
     on_config:   is called when a node has sent the job's configuration
     identity:    what the launcher tells nodes of itself, if it has a term
     """
@@ -187,14 +160,12 @@ class NodePool:
         store_port: int,
         view: JobView,
         adopt: Adopt,
-        earlier: Callable[[], Earlier | None] = lambda: None,
-        resume: Callable[[], tuple[str, ...]] = tuple,
         on_config: Callable[[], object] = lambda: None,
         identity: PeerIdentity | None = None,
     ) -> None:
         self._view = view
-        self._earlier = earlier
-        self._resume = resume
+        self._lives: dict[Replica, tuple[Exited, set[Position]]] = {}  # who hears of exits, and who is yet to
+        self._withdrawals: dict[Blame, Callable[[], None]] = {}
         self._on_config = on_config
         self.lacks_journals = False  # some node keeps them in a folder of its own
         self._loss: Loss | None = None  # why nobody can read them
@@ -208,7 +179,6 @@ class NodePool:
         self._failed: set[Replica] = set()  # replicas in whose newest life a rank has failed
         self._free_at = Counter[Place]()  # the free nodes at the last tick, and those that have joined since
         self._reserved: list[Host | None] = []
-        self._missing: tuple[Position, ...] = ()  # positions that get no process on the reserved nodes
         self._tick = self._joined_tick = 0
         self._returned: set[str] = set()  # the nodes that have come back with ranks since none was silent
         self._returned_tick = 0  # at which the last of them did
@@ -247,7 +217,7 @@ class NodePool:
             quiet_ticks = math.inf
         starts_shrunk = bool(missing) and quiet_ticks >= JOIN_TICKS
         if found < needed and not starts_shrunk:
-            self.release(replica)  # two incomplete replicas may make a whole one
+            self._release(replica)  # two incomplete replicas may make a whole one
             self._view[replica].has_too_few_nodes = True
             excluded = list(self._excluded())
             more = f"; excluded: {hosts_text(excluded, len(excluded))}" if excluded else ""
@@ -264,7 +234,6 @@ class NodePool:
             return SCATTERED
         self._say_if_scattered(replica, seats)
         self._reserved = seats
-        self._missing = missing
         return ""
 
     def gpu(self, replica: Replica, position: Position) -> str:
@@ -280,31 +249,31 @@ class NodePool:
             names += [""] * (needed - len(names))
         return [gpu for name in names for gpu in (_gpus(name, count) if name else [""] * count)]
 
-    def release(self, replica: Replica) -> None:
+    def release(self, replica: Replica, state: ProcessState) -> None:
+        if state in FINAL:
+            self._release(replica)
+
+    def _release(self, replica: Replica) -> None:
         """Make the nodes of ``replica`` spares."""
         for node in self._nodes.values():
             if node.home == replica:
                 node.home = None
 
-    def spawn(self, replica: Replica, position: Position, life: int) -> Process:
-        """Start one rank on its reserved node. The launcher calls this after ``reserve``, for each position
-        that gets a process, in order."""
-        if self._reserved:  # the first call starts the whole life
-            self._assign(replica, life, position)
-        return self._part(replica, position).ranks[position]
-
-    def watch(self, process: Process, exited: Callable[[], object]) -> None:
-        assert isinstance(process, RemoteRank)
-        process.exited = exited
-
     def computes(self, replica: Replica) -> bool:
         return any(node.report.computes for node in self._running(replica))
 
-    def interrupt(self, replica: Replica, number: int) -> None:
+    def signal(self, replica: Replica, signal: Signal, number: int = 0) -> None:
         for part in self._parts.get(replica, ()):
-            if part.action == "run":  # a second signal would disturb the save that the first has begun
-                part.signal = number
-                self._order(part, "interrupt")
+            if signal == "save":
+                part.stops += 1
+                if part.living and part.node in self._nodes:
+                    self._send(self._nodes[part.node])
+            elif signal == "interrupt":
+                if part.action == "run":  # a second signal would disturb the save that the first has begun
+                    part.signal = number
+                    self._order(part, signal)
+            elif part.ranks if signal == "kill" else part.living:
+                self._order(part, signal)
 
     def steps(self, replica: Replica) -> StepCount:
         return merged(part.steps for part in self._parts.get(replica, ()))
@@ -322,53 +291,64 @@ class NodePool:
         unchanged_s = min((part.vitals.unchanged_s for part in parts), default=0.0)
         return combined([part.vitals for part in parts])._replace(unchanged_s=unchanged_s)
 
-    def order_stop(self, replica: Replica) -> None:
-        for part in self._parts.get(replica, ()):
-            part.stops += 1
-        for node in self._running(replica):
-            self._send(node)
+    def prepare(self, replica: Replica, then: Callable[[], object]) -> None:
+        then()  # each node ends leftover processes itself before it starts ranks
 
-    def sweep(self, replica: Replica, then: Callable[[], object]) -> None:
-        """Call ``then`` at once, because each node ends leftover processes itself before it starts ranks."""
-        then()
+    def report(self, replica: Replica, life: int) -> LifeReport:
+        parts = [part for part in self._parts.get(replica, ()) if part.assignment.life == life]
+        ranks = {}
+        for part in parts:
+            host = part.node.partition("/")[0] or host_name()
+            for position, pid in part.ranks.items():
+                left = msgspec.structs.astuple(part.exits[position])[1:] if position in part.exits else ()
+                ranks[position] = RankReport(rank_of(position), host, part.node, pid, part.is_given_up, *left)
+        if loss := next((part.loss for part in parts if part.loss), None):
+            alike = (part for part in parts if part.loss and part.loss.code is loss.code)
+            loss = loss._replace(named=tuple([position for part in alike for position in part.ranks]))
+        return LifeReport(ranks, any(part.noticed or part.is_lost for part in parts), loss)
 
-    def last_error(self, replica: Replica, position: Position) -> str:
-        return self._exit_of(replica, position).error
+    def blame(self, replica: Replica, failure: Failure) -> None:
+        supervisor, status = self._view.supervisor, self._view[replica].status
+        if status.verdict.bad_node and status.life.end:
+            reason = f"replica {replica} keeps failing there: {status.life.end.reason}"
+            self._exclude(status.verdict.bad_node, "failures", reason)
+        if failure.culprits and supervisor.may_blame(replica):
+            withdrawals = self._blame(replica, failure, failure.finding or status.verdict.reason)
+            for blame in supervisor.blamed(replica, withdrawals):
+                self._withdrawals[blame] = withdrawals[blame.node]
 
-    def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
-        return self._exit_of(replica, position).failure
+    def clear_blame(self, passed: Step | None = None) -> None:
+        if self._withdrawals:
+            nodes = {
+                node for replica in filter(self._commits, self._parts) for node in self.nodes_of(replica)
+            }
+            for blame in self._view.supervisor.acquit(passed, nodes):
+                self._withdrawals[blame]()
+            self._withdrawals = {blame: self._withdrawals[blame] for blame in self._view.supervisor.blames}
 
-    def take_start_note(self, replica: Replica, position: Position) -> Activity | None:
-        return self._exit_of(replica, position).start
-
-    def node_of(self, replica: Replica, position: Position) -> str:
-        return self._part(replica, position).node
-
-    def charge(self, replica: Replica, charge: Charge, reason: str) -> dict[str, Callable[[], None]]:
-        """Record a failure against the hosts that ``charge`` blames, so spares replace them at the
-        restart."""
-        parts = {self._part(replica, position): position for position in charge.positions}
+    def _blame(self, replica: Replica, failure: Failure, reason: str) -> dict[str, Callable[[], None]]:
+        parts = {self._part(replica, position): position for position in failure.culprits}
         accusers = (part for part in self._parts.get(replica, ()) if part not in parts)
-        if charge.cause == "hang" and any(part.failed_unheard for part in accusers):
+        if failure.fault == "hang" and any(part.failed_unheard for part in accusers):
             return {}  # to a host that is cut off, all others look silent
-        if charge.cause == "wrong bits" and len(parts) > MOST_SUSPECTS:
+        if failure.fault == "wrong bits" and len(parts) > MOST_SUSPECTS:
             say(f"the mismatch of replica {replica} may come from {len(parts)} hosts, so none is replaced")
             return {}
         # One broken link is reported at both of its ends, so several hosts are only suspects.
-        is_proved = charge.cause == "hardware" and len(parts) == 1
+        is_proved = failure.fault == "hardware" and len(parts) == 1
         withdrawals: dict[str, Callable[[], None]] = {}
         for part, position in parts.items():
-            if not part.node or (part.noticed and charge.cause != "hardware"):
+            if not part.node or (part.noticed and failure.fault != "hardware"):
                 continue
             host = self._hosts[part.node]
             say(
                 f"the failure is attributed to host {host}, which ran rank {rank_of(position)} "
-                f"of replica {replica} ({charge.cause})"
+                f"of replica {replica} ({failure.fault})"
             )
-            if charge.cause in ("crash", "hang"):
+            if failure.fault in ("crash", "hang"):
                 withdrawals[part.node] = functools.partial(self._withdraw, host, self._records[host].suspect)
             is_frequent = (self._records[host].failures + 1) % _SUSPECT_FAILURES == 0  # also after ``admit``
-            is_suspect = (charge.cause != "crash" or is_frequent) and not is_proved
+            is_suspect = (failure.fault != "crash" or is_frequent) and not is_proved
             self._records.failed(host, part.node, reason, suspect=is_suspect)
             if part.assignment.first or not (self._job.torchrun and self._job.torchrun.master):
                 self._unseat(part)  # but a script may count on rank 0 at --master-addr
@@ -379,23 +359,6 @@ class NodePool:
     def _withdraw(self, host: str, was_suspect: bool) -> None:
         inform(f"host {host} is no longer blamed: the failure does not depend on the host")
         self._records.withdraw(host, was_suspect)
-
-    def is_reclaimed(self, replica: Replica) -> bool:
-        return any(part.noticed or part.is_lost for part in self._parts.get(replica, ()))
-
-    def host_loss(self, replica: Replica) -> Diagnosis | None:
-        parts = self._parts.get(replica, ())
-        if (first := next((part.loss for part in parts if part.loss), None)) is None:
-            return None
-        alike = (part for part in parts if part.loss and part.loss.code is first.code)
-        return first._replace(positions=tuple(position for part in alike for position in part.ranks))
-
-    def given_up(self, replica: Replica) -> list[Position]:
-        parts = (part for part in self._parts.get(replica, ()) if part.is_given_up)
-        return [position for part in parts for position in part.ranks]
-
-    def exclude(self, node: str, reason: str) -> None:
-        self._exclude(node, "failures", reason)
 
     def nodes_of(self, replica: Replica) -> list[str]:
         return [part.node for part in self._parts.get(replica, ()) if part.node]
@@ -427,8 +390,8 @@ class NodePool:
 
     # -- assignments ---------------------------------------------------------------------------
 
-    def _assign(self, replica: Replica, life: int, lowest: Position) -> None:
-        """Tell the reserved nodes to start ``replica``. The node of rank ``lowest`` serves the TCPStore."""
+    def start(self, work: Assignment, exited: Exited) -> None:
+        replica, lowest = work.replica, work.positions[0]
         nodes = {index: self._nodes[seat.name] for index, seat in enumerate(self._reserved) if seat}
         self._reserved = []
         self._records.store_joined()
@@ -436,21 +399,11 @@ class NodePool:
         meeting = nodes[lowest // count].report.meeting
         # If most nodes share a domain, the median lies in it, wherever a few spares come from.
         place = sorted(node.report.place for node in nodes.values())[len(nodes) // 2]
-        resume = self._resume()  # first, since it adds to the earlier work
-        whole = Assignment(
-            replica,
-            life,
-            0,
-            count,
-            meeting,
-            self._missing,
-            self._view[replica].failed_at,
-            place,
-            self._earlier(),
+        self._parts[replica] = self._split(
+            msgspec.structs.replace(work, count=count, meeting=meeting, place=place), exited
         )
-        self._parts[replica] = self._split(msgspec.structs.replace(whole, resume=resume))
         self._failed.discard(replica)
-        self.release(replica)
+        self._release(replica)
         for index, node in nodes.items():
             if (part := self._parts[replica][index]).ranks:
                 self._attach(part, node)
@@ -554,18 +507,15 @@ class NodePool:
     def _part(self, replica: Replica, position: Position) -> _Part:
         return self._parts[replica][position // self._job.local_ranks]
 
-    def _exit_of(self, replica: Replica, position: Position) -> RankExit:
-        return self._part(replica, position).ranks[position].exit or RankExit(position, 0, "")
-
-    def _split(self, life: Assignment) -> list[_Part]:
+    def _split(self, life: Assignment, exited: Exited) -> list[_Part]:
         def part_from(first: Position) -> _Part:
-            part = _Part(msgspec.structs.replace(life, first=first), "", self._tick)
-            for position in part.assignment.positions:
-                part.ranks[position] = RemoteRank(lambda action: self._order(part, action))
-            part.living = len(part.ranks)
-            return part
+            work = msgspec.structs.replace(life, first=first)
+            ranks = dict.fromkeys(work.positions, 0)
+            return _Part(work, "", self._tick, ranks=ranks, living=len(ranks))
 
-        return [part_from(first) for first in range(0, self._job.ranks, self._job.local_ranks)]
+        parts = [part_from(first) for first in range(0, self._job.ranks, self._job.local_ranks)]
+        self._lives[life.replica] = exited, {position for part in parts for position in part.ranks}
+        return parts
 
     def _attach(self, part: _Part, node: _Node) -> None:
         part.node = node.report.name
@@ -599,7 +549,7 @@ class NodePool:
 
     def _give_notice(self, part: _Part, code: FailureCause, reason: str) -> None:
         if part.action == "run":
-            part.loss = Diagnosis(code, reason=reason)
+            part.loss = Failure(reason, code=code)
             say(f"{reason}: replica {part.assignment.replica} leaves it")
             for other in self._parts[part.assignment.replica]:
                 self._order(other, "notice")
@@ -763,11 +713,8 @@ class NodePool:
         running = report.assignment
         if running is None or running.count != self._job.local_ranks:
             return node
-        if running.replica not in self._parts and self._view.adopts:
-            parts = self._split(running)
-            ranks: dict[Position, Process] = {p: rank for part in parts for p, rank in part.ranks.items()}
-            if self._adopt(running.replica, running.life, ranks):
-                self._parts[running.replica] = parts
+        if running.replica not in self._parts and self._view.adopts and (exited := self._adopt(running)):
+            self._parts[running.replica] = self._split(running, exited)
         seat = running.first // running.count
         for part in self._parts.get(running.replica, [])[seat : seat + 1]:
             if part.assignment == running and _alive(part):
@@ -782,13 +729,13 @@ class NodePool:
         report = node.report
         part.steps, part.vitals = report.steps, report.vitals
         for position, pid in report.pids.items():
-            part.ranks[position].pid = pid
+            part.ranks[position] = pid
         if report.leaving:
             self._give_notice(part, FailureCause.PREEMPTED, f"node {report.name} got SIGTERM")
         for ended in report.exits:
-            if report.unfit and not part.ranks[ended.position].pid:  # it never started
+            if report.unfit and not part.ranks[ended.position]:  # it never started
                 part.is_lost = True
-                part.loss = Diagnosis(FailureCause.EXCLUDED_HOST)
+                part.loss = Failure("", code=FailureCause.EXCLUDED_HOST)
             if ended.status and part.action == "run" and part.assignment.replica not in self._failed:
                 # A dead node reports no failure, and its peers fail instead.
                 for other in self._parts[part.assignment.replica]:
@@ -797,15 +744,16 @@ class NodePool:
             self._exited(part, ended)
 
     def _exited(self, part: _Part, ended: RankExit) -> None:
-        rank = part.ranks[ended.position]
-        if rank.exit is None:
-            rank.exit = ended
+        if ended.position not in part.exits:
+            part.exits[ended.position] = ended
             part.living -= 1
             if ended.status:
                 self._failed.add(part.assignment.replica)
             if not _alive(part):
                 self._busy.pop(part.node, None)
-            rank.exited()
+            exited, living = self._lives[part.assignment.replica]
+            living.discard(ended.position)
+            exited(ended, not living)
 
     def _disconnected(self, node: _Node, reason: str) -> None:
         if self._nodes.get(node.report.name) is not node:
@@ -969,7 +917,7 @@ class NodePool:
             say(f"ranks on node {part.node} do not end: the node is not used until they do")
             self._unseat(part)
         elif part.loss is None:
-            part.loss = Diagnosis(FailureCause.LOST_HOST, reason=error, limit=limit)
+            part.loss = Failure(error, code=FailureCause.LOST_HOST, limit=limit)
         part.is_lost = part.is_given_up = True
         for position in part.ranks:
             self._exited(part, RankExit(position, -signal.SIGKILL, error))

@@ -90,8 +90,7 @@ class Heartbeats:
     has_peers:  the job has other replicas, whose gradients reach even a rank that hangs
     """
 
-    def __init__(self, life: int, has_peers: bool) -> None:
-        self.life = life
+    def __init__(self, has_peers: bool) -> None:
         self._has_peers = has_peers
         self._ranks: dict[Position, _Rank] = {}
         self._reported = Vitals()

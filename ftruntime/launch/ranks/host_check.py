@@ -15,7 +15,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Loop, Timer
 
 from .parent_death import bound
-from .processes import ThisMachine
+from .processes import watch
 
 NOT_FOUND: Final = (126, 127)  # statuses with which a shell says that it cannot run a command
 TAIL_BYTES: Final = 4096
@@ -58,7 +58,7 @@ class HostCheck:
             start_new_session=True,
         )
         timer = self._loop.after(self._limit_s, lambda: self._ended(process, output, timer))
-        ThisMachine(self._loop).watch(process, lambda: self._ended(process, output, timer))
+        watch(self._loop, process, lambda: self._ended(process, output, timer))
 
     def close(self) -> None:
         """Kill the running health check, without waiting for it, since it may hang in a device driver."""

@@ -1,10 +1,8 @@
-"""Starts ranks on this machine, with the environment that tells each one who it is."""
+"""Describes a job's ranks: their command, and the environment that tells each one who it is."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
-import json
 import os
 import re
 import subprocess
@@ -15,33 +13,21 @@ from typing import IO, Final
 
 import msgspec
 
-from ftruntime import heartbeat
 from ftruntime.compat.torch_version import is_torch_old, require_torch
-from ftruntime.failure_record import BROKEN_GPU, FailureRecord, take_failure
-from ftruntime.gpu_health import XidWatch
 from ftruntime.launch.hook import SITE
+from ftruntime.launch.hosts import Assignment
 from ftruntime.launch.rules.gpu_loss import LAYOUTS
 from ftruntime.launched_rank import STDOUT
-from ftruntime.log.rank_files import rank_name
-from ftruntime.observe.holdup import Activity
-from ftruntime.observe.start_watch import take_start_note
-from ftruntime.observe.stderr import write
-from ftruntime.placement import Place
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.ids import Position, Replica
+from ftruntime.protocol.ids import Position
 from ftruntime.script_saves._recorder import VARIABLE as SAVE_RECORDS
-from ftruntime.step_count import EARLIER, VARIABLE, Earlier, StepCount, merged, new_slot, read_slot
-from ftruntime.wire import Endpoint
 from ftruntime.wire.interface import interface_name
 from ftruntime.wire.nccl_settings import nccl_settings
 
-from .error_output import ErrorOutput
-from .heartbeats import Heartbeats
-from .locality import bind, gpu_cores
 from .parent_death import bound
 from .processes import Process
 from .program import imports_fthsdp
-from .torchrun import LOCAL_RANK, RankLogs, Torchrun
+from .torchrun import LOCAL_RANK, Torchrun
 
 # By default gloo connects every rank with every other when a group is made, which takes hours for thousands
 # of ranks. In larger replicas than this, it connects two ranks when they first exchange data.
@@ -168,136 +154,27 @@ def _torchrun_variables(job: JobSpec) -> dict[str, str]:
     return found | {"ROLE_WORLD_SIZE": str(job.ranks)} if job.replicas == 1 else {}
 
 
-class LocalRanks:
-    """Starts ``command`` on this machine as ranks that listen at ``address``."""
-
-    def __init__(
-        self,
-        command: Sequence[str],
-        token: str,
-        address: str,
-        errors: ErrorOutput,
-        start_rank: StartRank = start_python,
-        logs: RankLogs | None = None,
-    ) -> None:
-        self._logs = logs
-        self._command = list(command)
-        self._variables = functools.cache(lambda job: job_variables(job, token, address))
-        self._errors = errors
-        self._start_rank = start_rank
-        self._cores = gpu_cores()
-        self._failure_files: dict[tuple[Replica, Position], Path] = {}
-        self._xid_watches: dict[tuple[Replica, Position], XidWatch] = {}
-        self._counted: set[Position] = set()
-        self._is_plain = False  # the script is expected to have no Trainer
-        self._heartbeats: dict[Replica, Heartbeats] = {}
-
-    def start(
-        self,
-        job: JobSpec,
-        replica: Replica,
-        position: Position,
-        life: int,
-        meeting: Endpoint,
-        missing: Sequence[Position] = (),
-        failed_at: float = 0.0,
-        place: Place = (),
-        earlier: Earlier | None = None,
-        resume: Sequence[str] = (),
-    ) -> Process:
-        """Start the process of one rank. Raises OSError.
-
-        ``meeting`` is the address of this life's TCPStore, and ``missing`` are the positions of the replica
-        that get no process. ``failed_at`` is the Unix time at which the previous life failed, if it did.
-        ``place`` is where the replica lies in the network, and ``earlier`` the work that it continues.
-        The script gets the arguments ``resume`` after its own.
-        """
-        folder = Path(job.folder)
-        failure_file = folder / "errors" / f"{rank_name(replica, position)}-{life}.json"
-        if (stale := self._failure_files.get((replica, position))) is not None:
-            stale.unlink(missing_ok=True)
-        self._failure_files[replica, position] = failure_file
-        ranks_here = min(job.local_ranks, job.ranks)  # of this replica
-        local_rank = (replica * job.ranks + position) % job.local_ranks
-        slot = heartbeat.Slot.create(local_rank)
-        environment = {
-            **self._variables(job),
-            heartbeat.VARIABLE: slot.address,
-            "FTHSDP_REPLICA": str(replica),
-            "FTHSDP_LIFE": str(life),
-            "FTHSDP_FAILURE_FILE": str(failure_file),
-            "FTHSDP_FAILED_AT": f"{failed_at:.3f}" if failed_at else "",
-            **({"FTHSDP_PLACE": ".".join(place)} if place else {}),
-            "FTHSDP_MISSING": ",".join(map(str, missing)),
-            "RANK": str(position - sum(other < position for other in missing)),
-            "LOCAL_RANK": str(local_rank),
-            "LOCAL_WORLD_SIZE": str(
-                ranks_here - sum(p // ranks_here == position // ranks_here for p in missing)
-            ),
-            "GROUP_RANK": str(position // ranks_here),
-            "WORLD_SIZE": str(job.ranks - len(missing)),
-            "MASTER_ADDR": meeting.host,
-            "MASTER_PORT": str(meeting.port),
-        }
-        if job.replicas == 1:
-            environment["ROLE_RANK"] = environment["RANK"]
-            environment["TORCHELASTIC_RESTART_COUNT"] = str(max(0, life - job.first_life))
-            environment[VARIABLE] = new_slot(position)
-            if earlier is not None:
-                environment[EARLIER] = json.dumps(earlier)
-            if job.save_records:
-                environment[SAVE_RECORDS] = job.save_records
-            self._counted = (self._counted | {position}) - set(missing)
-            self._is_plain = job.is_plain
-        if job.torchrun is not None and meeting == job.torchrun.master:
-            environment["MASTER_ADDR"] = job.torchrun.master_name
-        sink: Callable[[str], object] = write
-        if self._logs is not None:
-            sink = self._logs.attach(environment, job.local_ranks)
-        with self._errors.file(rank_name(replica, position), life, sink) as stderr:
-            process = self._start_rank([*self._command, *resume], environment, stderr)
-        if len(self._cores) == job.local_ranks:  # otherwise the script may give a rank any GPU, or several
-            bind(process.pid, self._cores[local_rank])
-        self._xid_watches[replica, position] = XidWatch(local_rank, process.pid)
-        if replica not in self._heartbeats or self._heartbeats[replica].life != life:
-            self._heartbeats[replica] = Heartbeats(life, has_peers=job.replicas > 1)
-        self._heartbeats[replica].add(position, slot, process.pid)
-        return process
-
-    def vitals(self, replica: Replica) -> heartbeat.Vitals:
-        """Return whether the newest life's ranks on this machine advance. Call it once a second."""
-        if replica not in self._heartbeats:
-            return heartbeat.Vitals()
-        count = self.steps(replica)
-        is_plain = (self._is_plain or count.signs > 0) and not count.has_trainer
-        return self._heartbeats[replica].poll(is_plain)
-
-    def due(self, replica: Replica) -> heartbeat.DueSteps | None:
-        """Return the ``due`` of ``vitals`` at any time."""
-        return self._heartbeats[replica].due() if replica in self._heartbeats else None
-
-    def order_stop(self, replica: Replica) -> None:
-        """Tell the ranks of a replica that seems to hang to save."""
-        if replica in self._heartbeats:
-            self._heartbeats[replica].order_stop()
-
-    def steps(self, replica: Replica) -> StepCount:
-        """Return the optimizer steps of the newest life's ranks on this machine, if they have no Trainer."""
-        return merged(map(read_slot, self._counted))
-
-    def last_error(self, replica: Replica, position: Position) -> str:
-        return self._errors.last(rank_name(replica, position))
-
-    def take_failure(self, replica: Replica, position: Position) -> FailureRecord | None:
-        """Read and delete the failure record that an exited rank wrote. Return None if it wrote none.
-        A hardware error that NVML has reported for its GPU takes the record's place."""
-        path = self._failure_files.get((replica, position))
-        record = None if path is None else take_failure(path)
-        if (watch := self._xid_watches.get((replica, position))) and watch.fault:
-            return FailureRecord(record.step if record else 0, BROKEN_GPU, watch.fault)
-        return record
-
-    def take_start_note(self, replica: Replica, position: Position) -> Activity | None:
-        """Return and delete the note in which a rank said what it was doing during a long start, if any."""
-        path = self._failure_files.get((replica, position))
-        return None if path is None else take_start_note(path)
+def rank_variables(job: JobSpec, work: Assignment, position: Position) -> dict[str, str]:
+    """Return what the rank at ``position`` gets beside the ``job_variables``."""
+    here, missing = min(job.local_ranks, job.ranks), work.missing  # of this replica
+    is_master = job.torchrun is not None and work.meeting == job.torchrun.master
+    found = {
+        "FTHSDP_REPLICA": str(work.replica),
+        "FTHSDP_LIFE": str(work.life),
+        "FTHSDP_FAILED_AT": f"{work.failed_at:.3f}" if work.failed_at else "",
+        **({"FTHSDP_PLACE": ".".join(work.place)} if work.place else {}),
+        "FTHSDP_MISSING": ",".join(map(str, missing)),
+        "RANK": str(position - sum(other < position for other in missing)),
+        "LOCAL_RANK": str((work.replica * job.ranks + position) % job.local_ranks),
+        "LOCAL_WORLD_SIZE": str(here - sum(other // here == position // here for other in missing)),
+        "GROUP_RANK": str(position // here),
+        "WORLD_SIZE": str(job.ranks - len(missing)),
+        "MASTER_ADDR": job.torchrun.master_name if job.torchrun and is_master else work.meeting.host,
+        "MASTER_PORT": str(work.meeting.port),
+    }
+    if job.replicas == 1:
+        found["ROLE_RANK"] = found["RANK"]
+        found["TORCHELASTIC_RESTART_COUNT"] = str(max(0, work.life - job.first_life))
+        if job.save_records:
+            found[SAVE_RECORDS] = job.save_records
+    return found

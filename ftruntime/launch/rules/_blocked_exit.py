@@ -19,7 +19,8 @@ from ftruntime.heartbeat import Condition, RankError, Vitals
 from ftruntime.limits import HANG_S
 from ftruntime.protocol.config import Timeouts
 
-from .stalls import FULL, LEAST_S, POLL_S, QUICK, RELAY_S, REMIND_S, Stuck
+from .failure import Failure
+from .stalls import FULL, LEAST_S, POLL_S, QUICK, RELAY_S, REMIND_S
 
 HELD: Final = (Condition.SUSPENDED, Condition.UNREACHABLE, Condition.DEBUGGED)  # these stop the clock
 USUAL_EXIT_S: Final = 5.0  # until then, the exits of the ranks say best what has happened
@@ -38,7 +39,7 @@ class BlockedExit:
         """The earliest error after which a rank has not exited in the usual time."""
         return self._error if self._since_error_s > USUAL_EXIT_S else None
 
-    def poll(self, vitals: Vitals, hang_s: float, is_expendable: bool) -> Stuck | None:
+    def poll(self, vitals: Vitals, hang_s: float, is_expendable: bool) -> Failure | None:
         """Take in the replica's ``vitals``, every ``POLL_S``. Return what must be done about it, if anything.
         It ``is_expendable`` if its end would lose no step."""
         if vitals.condition in HELD:
@@ -54,10 +55,8 @@ class BlockedExit:
         self._since_error_s = max(self._since_error_s, self._waited_s)
         limit = _limit(error.round_s, hang_s)
         reason = f"it has waited in torch.distributed, or for a thread, for {limit.seconds:g} s"
-        stuck = Stuck(f"{reason} ({limit.setting})", False, code=FailureCause.EXCEPTION, limit=limit)
-        if (
-            is_expendable or vitals.condition is Condition.UNWATCHED
-        ):  # a rank's wait for its last save is over
+        stuck = Failure(f"{reason} ({limit.setting})", code=FailureCause.EXCEPTION, limit=limit)
+        if is_expendable or vitals.condition is Condition.UNWATCHED:  # or its wait for a last save is over
             return stuck if self._waited_s >= limit.seconds else None
         # The loop has not been closed, as under a progress bar, so nothing has saved yet.
         if self._waited_s < max(limit.seconds - RELAY_S, self._told_s + REMIND_S):

@@ -17,38 +17,18 @@ from __future__ import annotations
 import contextlib
 import signal
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 from ftruntime.gpu_health import GPU_ERROR_TEXT
+from ftruntime.launch.hosts import Hosts
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.shrink_rules import read_rules
 from ftruntime.stalled_disk import RUN_FOLDER
 
+from .job_view import ReplicaView
+
 LAYOUTS: Final = "layouts"  # in the job's folder
-
-
-class Gpus(Protocol):
-    """Gives each GPU a name, which is also the name of its file in ``lost-gpus``."""
-
-    def gpu(self, replica: Replica, position: Position) -> str:
-        """Return the GPU of a rank of the present life, or "" if its whole host is gone."""
-
-    def next_gpus(self, replica: Replica, lost: frozenset[str]) -> list[str]:
-        """Return the GPU that each position of the next life would get, or "" where there is no host."""
-
-
-class LocalGpus:
-    """Implements ``Gpus`` for replicas that all run on this machine. GPUs are numbered as LOCAL_RANK."""
-
-    def __init__(self, ranks: int) -> None:
-        self._ranks = ranks
-
-    def gpu(self, replica: Replica, position: Position) -> str:
-        return f"gpu{replica * self._ranks + position}"
-
-    def next_gpus(self, replica: Replica, lost: frozenset[str]) -> list[str]:
-        return [self.gpu(replica, position) for position in range(self._ranks)]
 
 
 def is_gpu_error(error: str) -> bool:
@@ -67,10 +47,10 @@ class GpuLoss:
     ``lost`` holds the GPUs that had a file when the folder was last read.
     """
 
-    def __init__(self, folder: Path, gpus: Gpus) -> None:
+    def __init__(self, folder: Path, hosts: Hosts) -> None:
         self._files = folder / "lost-gpus"
         self._layouts = folder / LAYOUTS
-        self._gpus = gpus
+        self._hosts = hosts
         self._files.mkdir(parents=True, exist_ok=True)
         self._refused: dict[Replica, str] = {}
         self._on_trial: dict[Replica, list[str]] = {}  # lost GPUs that a whole life uses
@@ -78,7 +58,7 @@ class GpuLoss:
 
     def lose(self, replica: Replica, position: Position, reason: str) -> None:
         """Record that the GPU of this rank is lost."""
-        if not (gpu := self._gpus.gpu(replica, position)):
+        if not (gpu := self._hosts.gpu(replica, position)):
             return
         path, rank = self._files / gpu, f"rank {position} of replica {replica}"
 
@@ -99,47 +79,47 @@ class GpuLoss:
             with contextlib.suppress(OSError):
                 RUN_FOLDER.sooner_or_later((self._files / gpu).unlink)
 
-    def missing(
-        self, replica: Replica, first: bool, veto: str = "", may_pad: bool = True
-    ) -> tuple[Position, ...]:
-        """Return the positions that get no process in the life that is about to start.
-
-        first:    whether this is the replica's first life under this launcher. A missing node may then still
-                  join, so it is not reported
-        veto:     the supervisor's reason why this life must start with all its ranks, or ""
-        may_pad:  whether this life may have a size for which the model needs padding
-        """
-        self._on_trial.pop(replica, None)
-        unusable = self._unusable(replica)
+    def missing(self, replica: ReplicaView, veto: str) -> tuple[Position, ...]:
+        """Return the positions that get no process in the life that is about to start. ``veto`` is the
+        supervisor's reason why it must start with all its ranks, or ""."""
+        number = replica.number
+        self._on_trial.pop(number, None)
+        unusable = self._unusable(number)
         try:
-            missing = self._left_out(unusable, veto, may_pad)
+            missing = self._left_out(replica, unusable, veto)
         except ValueError as refusal:
-            if all(unusable.values()) or not first:
-                self._start_whole(replica, unusable, str(refusal))
+            # Before its first life under this launcher a missing node may still join, so it is not reported.
+            if all(unusable.values()) or replica.status.started_s is not None:
+                self._start_whole(number, unusable, str(refusal))
             return ()
-        self._refused.pop(replica, None)
+        self._refused.pop(number, None)
         return missing
 
-    def can_grow(self, replica: Replica, missing: int, veto: str = "", may_pad: bool = True) -> bool:
-        """Return whether a restart would give ``replica`` more ranks. It now lacks ``missing`` of them."""
+    def can_grow(self, replica: ReplicaView, veto: str) -> bool:
+        """Return whether a restart would give ``replica`` more ranks."""
         try:
-            return len(self._left_out(self._unusable(replica), veto, may_pad)) < missing
+            return len(self._left_out(replica, self._unusable(replica.number), veto)) < len(
+                replica.status.missing
+            )
         except ValueError:
             return False
 
     def _unusable(self, replica: Replica) -> dict[Position, str]:
         with contextlib.suppress(OSError):  # if the folder cannot be read, the last list stays valid
             self.lost = RUN_FOLDER.unless_stalled(self._list_files)
-        gpus = self._gpus.next_gpus(replica, self.lost)
+        gpus = self._hosts.next_gpus(replica, self.lost)
         return {position: gpu for position, gpu in enumerate(gpus) if not gpu or gpu in self.lost}
 
     def _list_files(self) -> frozenset[str]:
         self._files.mkdir(exist_ok=True)  # an operator may delete the whole folder
         return frozenset(path.name for path in self._files.iterdir())
 
-    def _left_out(self, unusable: dict[Position, str], veto: str, may_pad: bool) -> tuple[Position, ...]:
+    def _left_out(
+        self, replica: ReplicaView, unusable: dict[Position, str], veto: str
+    ) -> tuple[Position, ...]:
         if unusable and veto:
             raise ValueError(veto)
+        may_pad = not replica.status.shrunk_failures  # the padding may be why the last life has failed
         return read_rules(self._layouts).left_out(unusable, may_pad) if unusable else ()
 
     def _start_whole(self, replica: Replica, unusable: dict[Position, str], refusal: str) -> None:

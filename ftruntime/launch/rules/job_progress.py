@@ -148,7 +148,7 @@ class JobProgress:
         for_good: bool = False,
     ) -> str:
         """Count a failure of ``member``, one of ``among`` replicas that have hosts. Return why it must not be
-        restarted again, or "" to restart it. ``for_good`` is as in ``LifeEnd``."""
+        restarted again, or "" to restart it. ``for_good`` is as in ``Failure``."""
         head, replica = self._head, member.replica
         plan = self._plans.get(replica)
         is_over = head is not None and head.finished

@@ -12,7 +12,7 @@ from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Incarnation, MemberId, Replica
 from ftruntime.stores import RankEndpoint
 
-from .life_end import Cause, LifeEnd
+from .failure import Cause, Failure
 from .supervisor import ALIVE, Backoff, Limits, ProcessState, ReplicaStatus, Supervisor
 
 REST_S: Final = 1.0  # before the second restart in a row
@@ -31,7 +31,7 @@ class ReplicaView:
     has_too_few_nodes: bool = False
     is_optional: bool = False  # it waits for hosts that the job can do without
     prompt: str = ""  # names its rank at a debugger's prompt
-    ordered: LifeEnd | None = None  # why its ranks were told to save, until it trains
+    ordered: Failure | None = None  # why its ranks were told to save, until it trains
     failed_at: float = 0.0  # Unix time of the newest failure
     reason: str = ""  # for its last end, also a planned one
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from ftruntime.step_count import Earlier, StepCount
 
-from .life_end import Cause, Ended, LifeEnd
+from .failure import Cause, Ended, Failure
 
 REMEDY: Final = "give --max-restarts to restart it anyway"
 TO_RESUME: Final = (
@@ -78,7 +78,7 @@ class PlainScript:
             must_resume=not (self._is_asked or self._has_resumed),
         )
 
-    def failed(self, end: LifeEnd, cause: Cause, was_long: bool = False) -> str:
+    def failed(self, end: Failure, cause: Cause, was_long: bool = False) -> str:
         """Take in the end of a life. Return why the script must not be restarted, or "". A life that
         ``was_long`` may have trained unseen, as in another process."""
         before, self._failure = self._failure, end.reason
@@ -97,7 +97,7 @@ class PlainScript:
             return f"{end.reason}; it took no optimizer step, so nothing shows that it would resume: {REMEDY}"
         return ""
 
-    def _count_error(self, end: LifeEnd, cause: Cause) -> bool:
+    def _count_error(self, end: Failure, cause: Cause) -> bool:
         """Remember the newest life's exception. Return whether it has come before, with no save since."""
         count = self.count
         is_of_script = cause is Cause.FAILURE and end.how is Ended.ERROR and not end.gpu_error

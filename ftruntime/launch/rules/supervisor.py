@@ -20,7 +20,7 @@ so the fuzzer runs the rules that real jobs run.
 
 A replica is given up after ``tries`` failures that the job does not get past (``job_progress.py``), or in a
 row at its start (``restart_policy.py``) unless another replica shows that the script can start.
-``life_end.py`` lists which ends count. Once the job is ending, none does, and nothing is started.
+``failure.py`` lists which ends count. Once the job is ending, none does, and nothing is started.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from ftruntime.step_count import StepCount
 
 from ._blocked_exit import BlockedExit
 from .due_work import DueWork
+from .failure import Cause
+from .failure import Ended as Ended
+from .failure import Failure as Failure
 from .job_progress import JobProgress, OpenFailure
 from .join_deadline import LOOKS, JoinDeadlines
-from .life_end import Cause
-from .life_end import Ended as Ended
-from .life_end import LifeEnd as LifeEnd
 from .plain_script import PlainScript
 from .restart_policy import QUICK_S, RestartPolicy
-from .stalls import FULL, Stalls, Stuck
+from .stalls import FULL, Stalls
 
 TRIES: Final = 5  # the default of ``fthsdp launch --tries``
 SHRUNK_TRIES: Final = 2  # shrunk lives in a row that may fail before a whole one is tried
@@ -153,7 +153,7 @@ class Life:
     is_saving: bool = False  # likewise
     due: DueSteps = field(default_factory=DueSteps)
     blocked_exit: BlockedExit = field(default_factory=BlockedExit)
-    end: LifeEnd | None = None
+    end: Failure | None = None
     cause: Cause | None = None  # of its end
     failure: OpenFailure | None = None  # its end, if that was counted
 
@@ -351,7 +351,7 @@ class Supervisor:
 
     # -- hangs ---------------------------------------------------------------------------------
 
-    def poll(self, number: Replica, vitals: Vitals, has_store: bool = True) -> Stuck | None:
+    def poll(self, number: Replica, vitals: Vitals, has_store: bool = True) -> Failure | None:
         """Return why a running replica is stuck, if it is. Call this every ``stalls.POLL_S``. Without the
         store, an outage may explain any wait."""
         life = self[number].life
@@ -367,7 +367,7 @@ class Supervisor:
         if self._is_superfluous(number) and (is_cut_off or self._deadlines.is_overdue(number)):
             reason = "it shows no sign of life, and the others have finished the job"
             code = FailureCause.LOST_HOST if is_cut_off else FailureCause.START_TIMEOUT
-            return Stuck(reason, can_save=False, code=code)
+            return Failure(reason, code=code)
         self.stalls.identified(MemberId(number, life.incarnation))
         timed = vitals if self._is_timed(life, vitals) else Vitals()
         if not has_store:
@@ -377,13 +377,10 @@ class Supervisor:
         is_expendable = vitals.cleanup is not None and has_head and self._is_expendable(number)
         return life.blocked_exit.poll(vitals, self._limits.hang_s, is_expendable) or stalled
 
-    def take_error(self, number: Replica) -> RankError | None:
-        """Return the error after which a rank has not exited, if the present life is ending for that."""
+    def blocked_error(self, number: Replica) -> RankError | None:
+        """Return the error after which a rank has not exited, unless the life was to end anyway."""
         life = self[number].life
-        error = None if self.is_ending or life.announced is not None else life.blocked_exit.error
-        if error is not None:
-            self.stalls.started(number)  # its wait was no stall, which would make the retry free and slow
-        return error
+        return None if self.is_ending or life.announced is not None else life.blocked_exit.error
 
     def needs_lease(self, number: Replica, vitals: Vitals) -> bool:
         """Whether the launcher must renew the replica's lease. Its leader cannot while a call holds the GIL,
@@ -450,7 +447,7 @@ class Supervisor:
         life = self[number].life
         return self._deadlines.awaits(number) or life.has_left_loop or life.has_lost_lease
 
-    def look(self, number: Replica, works: bool, has_store: bool) -> LifeEnd | None:
+    def look(self, number: Replica, works: bool, has_store: bool) -> Failure | None:
         """Return why a running replica must be ended as hung, if it must. Call this every ``look_s``. Only
         the store knows who has joined and who has a lease, so those deadlines wait for it."""
         life = self[number].life
@@ -462,7 +459,7 @@ class Supervisor:
             if not has_store or not (reason := self._deadlines.look(number, works, is_plain, is_over)):
                 return None
             code = FailureCause.HANG if self.script.count.signs else FailureCause.START_TIMEOUT
-            return LifeEnd(reason, Ended.HUNG, code=code, limit=Limit(FULL, self._deadlines.missed_s))
+            return Failure(reason, Ended.HUNG, code=code, limit=Limit(FULL, self._deadlines.missed_s))
         waits = has_store and self[number].is_leased and not (life.is_paused or life.has_left_loop)
         life.waiting_looks = life.waiting_looks + 1 if waits and self._one_is_done else 0
         has_finished = self._is_finished and life.has_lost_lease
@@ -479,7 +476,7 @@ class Supervisor:
             reason, for_good = f"it lacks the last step of the finished job, and {idle}", False
         else:
             reason, for_good = f"it has left its training loop, and {idle}", has_finished
-        return LifeEnd(reason, Ended.HUNG, for_good, code=FailureCause.EXIT_TIMEOUT, limit=limit)
+        return Failure(reason, code=FailureCause.EXIT_TIMEOUT, limit=limit, for_good=for_good)
 
     def stall(self, number: Replica) -> str:
         """Return a stall that is worth a line after the last ``look``, or ""."""
@@ -506,17 +503,19 @@ class Supervisor:
         replica = self[number]
         return replica.registered and (replica.life.has_left_loop or self._is_finished) and not self.is_ending
 
-    def succeeded(self, lost_host: bool) -> LifeEnd | None:
+    def succeeded(self, lost_host: bool) -> Failure | None:
         """Return why a life whose ranks have all exited with 0 has not trained to the end, if it has not.
         A script that saves at SIGTERM may exit so."""
         if not (lost_host and self.script.is_plain) or self.is_ending:
             return None
-        return LifeEnd("it has left a host that got SIGTERM", Ended.LEFT, lost_host=True)
+        return Failure("it has left a host that got SIGTERM", Ended.LEFT, lost_host=True)
 
-    def failed(self, number: Replica, end: LifeEnd, now: float) -> Verdict:
+    def failed(self, number: Replica, end: Failure, now: float) -> Verdict:
         """Record that the present life has failed, and decide whether the replica is restarted. The launcher
         ends what is left of it, and then calls ``gone``."""
         replica, script = self[number], self.script
+        if end.blocked is not None:
+            self.stalls.started(number)  # its wait was no stall, which would make the retry free and slow
         replica.move(ProcessState.ENDING)
         replica.has_failed = True
         self._deadlines.ended(number)
@@ -552,7 +551,7 @@ class Supervisor:
         replica.verdict = verdict._replace(grace_s=self._limits.notice_s if may_save else 0.0)
         return replica.verdict
 
-    def _cause(self, number: Replica, end: LifeEnd) -> Cause:
+    def _cause(self, number: Replica, end: Failure) -> Cause:
         replica = self[number]
         if self.is_ending:
             return Cause.JOB_ENDS
@@ -573,7 +572,7 @@ class Supervisor:
 
     # Each of these three counts an end against one limit, and returns why that is reached, or "".
 
-    def _count_restart(self, replica: ReplicaStatus, end: LifeEnd, cause: Cause) -> str:
+    def _count_restart(self, replica: ReplicaStatus, end: Failure, cause: Cause) -> str:
         most = self._limits.max_restarts
         if most is None or cause in (Cause.JOB_ENDS, Cause.PLANNED, Cause.STALLED):
             return ""
@@ -582,7 +581,7 @@ class Supervisor:
         replica.restarts += 1
         return f"out of retries after --max-restarts {most}: {end.reason}" if replica.restarts > most else ""
 
-    def _count_failure(self, number: Replica, end: LifeEnd, cause: Cause, now: float) -> str:
+    def _count_failure(self, number: Replica, end: Failure, cause: Cause, now: float) -> str:
         life = self[number].life
         member = MemberId(number, life.incarnation)
         self.progress.ended(member, end.record)
@@ -600,7 +599,7 @@ class Supervisor:
         life.failure = self.progress.open[-1]
         return why
 
-    def _count_start(self, replica: ReplicaStatus, end: LifeEnd, cause: Cause, now: float) -> str:
+    def _count_start(self, replica: ReplicaStatus, end: Failure, cause: Cause, now: float) -> str:
         short = replica.age_s(now) < QUICK_S
         if replica.registered and not short:
             self._trained(replica)
@@ -614,7 +613,7 @@ class Supervisor:
             at_once &= replica.registered
         return replica.policy.failed(end.reason, at_once)
 
-    def _starts_elsewhere(self, replica: ReplicaStatus, end: LifeEnd, now: float) -> bool:
+    def _starts_elsewhere(self, replica: ReplicaStatus, end: Failure, now: float) -> bool:
         """Whether another replica shows that the script can start, or may be about to. One that has failed
         about as often and as soon does not count, so a broken script ends after its ``tries``."""
         if end.gpu_error and not end.node:  # no other GPU can take its place

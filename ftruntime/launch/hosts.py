@@ -1,0 +1,168 @@
+"""Defines the interface through which a launcher runs ranks, on its own machine or on nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Literal, NamedTuple, Protocol
+
+import msgspec
+
+from ftruntime.failure_record import FailureRecord
+from ftruntime.heartbeat import Vitals
+from ftruntime.observe.holdup import Activity
+from ftruntime.protocol.ids import Position, Replica, Step
+from ftruntime.protocol.proximity import Place
+from ftruntime.step_count import Earlier, StepCount
+from ftruntime.wire import Endpoint
+
+from .rules.failure import Failure
+from .rules.supervisor import ProcessState
+
+Signal = Literal["notice", "interrupt", "kill", "save"]
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """``count`` positions, starting at ``first``, of one life of a replica: all of it, or one node's part.
+
+    meeting:    the address of the replica's TCPStore, which its hosts choose
+    missing:    positions of the whole replica that get no process, because their GPUs are lost
+    failed_at:  the Unix time at which the previous life failed, or 0
+    place:      where the replica as a whole lies in the network
+    earlier:    the work that a script without a Trainer has to continue
+    resume:     the arguments that name that script's checkpoint
+    """
+
+    replica: Replica
+    life: int
+    first: Position
+    count: int
+    meeting: Endpoint = Endpoint("", 0)
+    missing: tuple[Position, ...] = ()
+    failed_at: float = 0.0
+    place: Place = ()
+    earlier: Earlier | None = None
+    resume: tuple[str, ...] = ()
+
+    @property
+    def positions(self) -> list[Position]:
+        return [p for p in range(self.first, self.first + self.count) if p not in self.missing]
+
+    @property
+    def serves_meeting(self) -> bool:
+        """Whether this node hosts the replica's TCPStore, which is so if it runs the lowest position."""
+        return sum(position < self.first for position in self.missing) == self.first
+
+
+class RankExit(msgspec.Struct, frozen=True):
+    """Says how a rank has ended: its exit status, last printed error and failure record, and what it was
+    doing if its start was slow (``observe/start_watch.py``)."""
+
+    position: Position
+    status: int
+    error: str
+    failure: FailureRecord | None = None
+    start: Activity | None = None
+
+
+class RankReport(NamedTuple):
+    """Holds what is known of one rank. The fields from ``status`` on are those of its ``RankExit``.
+
+    rank:         differs from its position only in a dry run
+    node:         is "" if no other node could replace it
+    pid:          is 0 if its node has not started it
+    is_given_up:  it counts as gone, but may still run
+    status:       is None while it runs
+    """
+
+    rank: Position
+    host: str = ""
+    node: str = ""
+    pid: int = 0
+    is_given_up: bool = False
+    status: int | None = None
+    error: str = ""
+    record: FailureRecord | None = None
+    start: Activity | None = None
+
+
+class LifeReport(NamedTuple):
+    """Holds the facts about one life of a replica. It ``is_reclaimed`` if one of its hosts was preempted or
+    lost, and ``loss`` says why a host was taken from it."""
+
+    ranks: Mapping[Position, RankReport] = {}
+    is_reclaimed: bool = False
+    loss: Failure | None = None
+
+    @property
+    def running(self) -> dict[Position, RankReport]:
+        return {position: rank for position, rank in self.ranks.items() if rank.status is None}
+
+    @property
+    def failed(self) -> dict[Position, int]:
+        return {position: rank.status for position, rank in self.ranks.items() if rank.status}
+
+
+Exited = Callable[[RankExit, bool], object]  # takes a rank's exit, and whether it was the last of its life
+
+
+class Hosts(Protocol):
+    """Provides the machines on which replicas run. Each method concerns a replica's newest life, and none
+    waits for a process. Those with a body are right for a machine that no spare can replace."""
+
+    def prepare(self, replica: Replica, then: Callable[[], object]) -> None:
+        """Call ``then`` once the last life has left nothing that could still hold a GPU."""
+
+    def reserve(self, replica: Replica, missing: tuple[Position, ...], lost: frozenset[str]) -> str:
+        """Choose hosts for the next life, which needs none for ``missing`` and avoids the ``lost`` GPUs.
+        Return "", or why it cannot start yet."""
+        return ""
+
+    def start(self, work: Assignment, exited: Exited) -> None:
+        """Start a whole life on the hosts that were just reserved. Raises OSError, perhaps half-way."""
+
+    def signal(self, replica: Replica, signal: Signal, number: int = 0) -> None:
+        """Give the ranks notice by SIGTERM, interrupt their process groups with the signal ``number`` as
+        torchrun does, kill them, or tell those that seem to hang to save."""
+
+    def report(self, replica: Replica, life: int) -> LifeReport:
+        """Return the facts about each rank, of which there may be thousands; none if it was not started."""
+
+    def vitals(self, replica: Replica) -> Vitals:
+        """Return whether the ranks advance. Call it once a second."""
+
+    def steps(self, replica: Replica) -> StepCount:
+        """Return the optimizer steps of a script without a Trainer."""
+
+    def computes(self, replica: Replica) -> bool:
+        """Return whether the replica's processes have used the CPU or moved data lately."""
+
+    def take_start_note(self, replica: Replica, position: Position) -> Activity | None:
+        """Return what a living rank has noted of its slow start, if that can be read here."""
+        return None
+
+    def blame(self, replica: Replica, failure: Failure) -> None:
+        """Hold the diagnosed ``failure`` against the hosts of its culprits."""
+        return
+
+    def clear_blame(self, passed: Step | None = None) -> None:
+        """Stop blaming the hosts that have turned out innocent, now that the job has ``passed`` a step."""
+        return
+
+    def release(self, replica: Replica, state: ProcessState) -> None:
+        """Free what a replica without ranks does not need in that ``state``."""
+
+    def gpu(self, replica: Replica, position: Position) -> str:
+        """Return the name of a rank's GPU, as in ``lost-gpus``, or "" if its whole host is gone."""
+
+    def next_gpus(self, replica: Replica, lost: frozenset[str]) -> list[str]:
+        """Return the GPU that each position of the next life would get, or "" where there is no host."""
+
+    def nodes_of(self, replica: Replica) -> list[str]:
+        return []
+
+    def spares(self) -> tuple[list[str], dict[str, str]] | None:
+        """Return the idle nodes and the reason for each excluded host, or None in a job without nodes."""
+        return None
+
+    def close(self) -> None:
+        """Let go of all ranks. Only those on nodes live on, for the next launcher."""
