@@ -581,7 +581,7 @@ class LaunchedJob:
         if self._pool is None:
             self._loop.stop()
         else:
-            self._pool.finish(0 if self._succeeded() else 1, self._loop.stop)
+            self._pool.finish(0 if self._succeeded() else 1)
 
     def _failures(self) -> list[str]:
         """Describe why the launcher stopped restarting replicas, in one line for each distinct reason."""

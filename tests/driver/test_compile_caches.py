@@ -7,7 +7,7 @@ from threading import get_ident
 
 import pytest
 
-from ftruntime.launch.nodes import compile_caches, node, node_pool
+from ftruntime.launch.nodes import _liveness, compile_caches, node
 from ftruntime.launch.nodes.compile_caches import CompileCaches, ReadPiece, cache_folders
 from ftruntime.wire import Loop, PeerIdentity
 from tests.stores.served import TOKEN
@@ -174,12 +174,12 @@ def test_the_folders_are_those_of_torch(monkeypatch):
 def test_an_idle_spare_gets_the_caches_of_every_stage_once_a_replica_commits(tmp_path, monkeypatch):
     folders = iter(tmp_path / name for name in "abcde")
     monkeypatch.setattr(node, "cache_folders", lambda: {"inductor": next(folders)})
-    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
+    monkeypatch.setattr(_liveness, "SILENT_TICKS", 10**6)
     for name in "abcd":
         put(tmp_path / name, f"graph-of-{name}")
     with running(Site, tmp_path, monkeypatch, "abcde") as site:
-        assert not site.pool._nodes["e"].copies
+        assert not site.pool._fleet.nodes["e"].copies
         site.view.commits = lambda replica, now: site.placed(replica) == "ccdd"
         copied = (tmp_path / "e").glob  # a file that is being copied may be renamed before it could be read
         turn_until(site.loop, lambda: {one.name for one in copied("*")} == {"graph-of-c", "graph-of-d"}, 30)
-        assert [name for name, joined in site.pool._nodes.items() if joined.copies] == ["e"]
+        assert [name for name, joined in site.pool._fleet.nodes.items() if joined.copies] == ["e"]

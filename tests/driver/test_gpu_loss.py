@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import BROKEN_GPU, FailureRecord, write_failure
 from ftruntime.launch import launcher
-from ftruntime.launch.nodes import node_pool
+from ftruntime.launch.nodes import _liveness, _placement
 from ftruntime.launch.rules.gpu_loss import is_gpu_loss
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import MemberId
@@ -60,7 +60,7 @@ class ShrinkingSite(Site):
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)  # a killed rank may take any time to end
+    monkeypatch.setattr(_liveness, "SILENT_TICKS", 10**6)  # a killed rank may take any time to end
     with running(ShrinkingSite, tmp_path, monkeypatch, "abcd") as made:
         made.rules(SINGLE)
         yield made
@@ -137,15 +137,15 @@ def test_a_restart_to_grow_is_not_held_against_a_node(site, capsys):
 
 @pytest.mark.real_time
 def test_a_job_resumes_without_a_node_once_no_more_are_joining(site, monkeypatch, capsys):
-    monkeypatch.setattr(node_pool, "JOIN_TICKS", 10**6)
+    monkeypatch.setattr(_placement, "JOIN_TICKS", 10**6)
     site.pool.close()
     site.launcher.close()
     site.nodes["d"]._dial = lambda: None
     site.start_launcher(site.pool.endpoint)
-    turn_until(site.loop, lambda: len(site.pool._nodes) == 3 and len(site.started) == 12, 30)
+    turn_until(site.loop, lambda: len(site.pool._fleet.nodes) == 3 and len(site.started) == 12, 30)
     site.wait_out_silence()
     assert len(site.started) == 12
-    monkeypatch.setattr(node_pool, "JOIN_TICKS", 1)
+    monkeypatch.setattr(_placement, "JOIN_TICKS", 1)
     turn_until(site.loop, lambda: sorted(len(site.placed(r)) for r in (0, 1)) == [2, 4], 30)
     assert "cannot shrink" not in capsys.readouterr().err
 

@@ -21,7 +21,7 @@ from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.process import AGAIN
 from ftruntime.failure_record import BROKEN_GPU, COMPUTES_DIFFERENTLY, HANG, FailureRecord, write_failure
 from ftruntime.launch.hosts import RankReport
-from ftruntime.launch.nodes import host_records, node, node_pool
+from ftruntime.launch.nodes import _fleet, _host_blame, _liveness, _placement, host_records, node, node_pool
 from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.nodes.node_messages import NodeReport
 from ftruntime.launch.ranks import locality
@@ -119,7 +119,7 @@ class HostSite(Site):
     def quit(self, name):
         self.nodes[name]._dial = lambda: None
         self.nodes[name]._connection.lose("it has ended")
-        turn_until(self.loop, lambda: name not in self.pool._nodes, 30)
+        turn_until(self.loop, lambda: name not in self.pool._fleet.nodes, 30)
 
     def tell(self, *words):
         return CliRunner().invoke(main, ["tell", str(self.folder), *words])
@@ -130,7 +130,7 @@ class HostSite(Site):
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
+    monkeypatch.setattr(_liveness, "SILENT_TICKS", 10**6)
     monkeypatch.setattr(node, "CHECK_S", 0.05)
     with running(HostSite, tmp_path, monkeypatch, "abcd") as made:
         yield made
@@ -179,16 +179,16 @@ def cut_off(site, monkeypatch):
         reported = value._replace(is_cut_off=part.node in cut_off) if name == "vitals" else value
         object.__setattr__(part, name, reported)
 
-    monkeypatch.setattr(node_pool._Part, "__setattr__", set_as_reported, raising=False)
+    monkeypatch.setattr(_fleet.Part, "__setattr__", set_as_reported, raising=False)
     site.view.contributes = lambda replica: replica == 1
     return cut_off
 
 
 def test_a_cut_off_host_is_a_spare_again_after_a_while_and_keeps_its_record(site, cut_off, monkeypatch):
-    monkeypatch.setattr(node_pool, "SUSPECT_S", 0)
+    monkeypatch.setattr(_host_blame, "SUSPECT_S", 0)
     site.join("e")
     site.expect("aaee", "ccdd")
-    assert (site.pool._records["b"].suspect, site.pool._records["b"].failures) == (False, 1)
+    assert (site.pool._fleet.records["b"].suspect, site.pool._fleet.records["b"].failures) == (False, 1)
 
 
 def test_a_cut_off_host_waits_for_a_spare_and_is_acquitted_if_two_are_cut_off_too(site, cut_off):
@@ -198,13 +198,15 @@ def test_a_cut_off_host_waits_for_a_spare_and_is_acquitted_if_two_are_cut_off_to
     site.expect("aaee", "ccdd")
     assert [host for host, record in HostRecords(site.folder).all.items() if record.suspect] == ["b"]
     cut_off.update("ef")
-    turn_until(site.loop, lambda: not site.pool._records["b"].suspect, 30)
-    assert (site.launcher.life(0), site.launcher.life(1)) == (2, 0) and not site.pool._records["e"].suspect
+    turn_until(site.loop, lambda: not site.pool._fleet.records["b"].suspect, 30)
+    assert (site.launcher.life(0), site.launcher.life(1)) == (2, 0) and not site.pool._fleet.records[
+        "e"
+    ].suspect
 
 
 @pytest.mark.parametrize(("culprits", "hosts", "suspects"), [((3,), "aaee", ["b"]), ((), "aabb", [])])
 def test_a_mismatch_replaces_only_the_host_that_it_names(site, monkeypatch, culprits, hosts, suspects):
-    monkeypatch.setattr(node_pool, "MOST_SUSPECTS", 1)
+    monkeypatch.setattr(_host_blame, "MOST_SUSPECTS", 1)
     site.join("e")
     site.fail("a", FailureRecord(0, COMPUTES_DIFFERENTLY, "it is not admitted", culprits=culprits))
     site.expect(hosts, "ccdd")
@@ -259,7 +261,7 @@ def test_a_host_that_has_failed_often_is_healthy_again_once_it_is_admitted(site)
         site.fail("b")
         site.expect("aabb", "ccdd")
     assert site.tell("admit", "--host", "b").exit_code == 0
-    site.pool._records.note("e", suspect=True)
+    site.pool._fleet.records.note("e", suspect=True)
     site.join("e")
     site.fail("b")
     site.expect("aabb", "ccdd")
@@ -320,7 +322,9 @@ def test_nodes_of_one_machine_are_hosts_of_their_own(site):
 @pytest.mark.parametrize("shrinks", [False, True])
 def test_hosts_that_keep_joining_are_placed_once_and_stored_once_a_tick(tmp_path, monkeypatch, shrinks):
     choices, opened, path_open = [], [], Path.open
-    monkeypatch.setattr(node_pool, "place_replica", lambda *given: choices.append(1) or place_replica(*given))
+    monkeypatch.setattr(
+        _placement, "place_replica", lambda *given: choices.append(1) or place_replica(*given)
+    )
     monkeypatch.setattr(Path, "open", lambda path, *how: opened.append(path.name) or path_open(path, *how))
     job = JobSpec("job", 3, 64, 1, "", str(tmp_path), "", False)
     pool = node_pool.NodePool(
@@ -335,11 +339,11 @@ def test_hosts_that_keep_joining_are_placed_once_and_stored_once_a_tick(tmp_path
                 assert sum(map(bool, pool.next_gpus(0, frozenset()))) == min(host + 1, 64)
             waits = pool.reserve(0, (), frozenset())
             assert waits == (
-                node_pool.SCATTERED if host >= 63 else f"waits for nodes: {host + 1} of 64 are free"
+                _placement.SCATTERED if host >= 63 else f"waits for nodes: {host + 1} of 64 are free"
             )
         assert (choices, opened) == ([], [])
-        for _ in range(node_pool.SETTLE_TICKS):
-            pool._check()
+        for _ in range(_placement.SETTLE_TICKS):
+            pool._tick()
         assert pool.reserve(0, (), frozenset()) == ""
     assert (len(choices), opened) == (1, [host_records.JOINED])
 
@@ -367,8 +371,8 @@ def test_replicas_wait_to_lie_in_one_domain_and_say_when_they_cannot(tmp_path, m
             for name in names:
                 super().join(name, place="east" if name in "abf" else "west")
 
-    monkeypatch.setattr(node_pool, "SETTLE_TICKS", 10**6)
-    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
+    monkeypatch.setattr(_placement, "SETTLE_TICKS", 10**6)
+    monkeypatch.setattr(_liveness, "SILENT_TICKS", 10**6)
     with running(Buildings, tmp_path, monkeypatch, "acbdfe") as site:  # the west is never the larger
         site.fail("a", DEAD_GPU)
         site.expect("ffbb", "ccdd")

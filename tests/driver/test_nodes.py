@@ -14,8 +14,8 @@ from fthsdp.cli import main
 from ftruntime.failure_record import FailureRecord, write_failure
 from ftruntime.launch import launcher
 from ftruntime.launch.hosts import LifeReport, RankReport
-from ftruntime.launch.nodes import node, node_pool
-from ftruntime.launch.nodes.node_pool import SILENT_TICKS
+from ftruntime.launch.nodes import _liveness, node, node_pool
+from ftruntime.launch.nodes._liveness import SILENT_TICKS
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.rules.diagnosis import diagnose
 from ftruntime.protocol.errors import ConfigError
@@ -58,7 +58,7 @@ class Site:
                 self.loop, self.pool.endpoint, token, "job", ["-"], node.Site(**site), "", start
             )
             self.nodes[name].name = name
-            turn_until(self.loop, lambda name=name: name in self.pool._nodes)
+            turn_until(self.loop, lambda name=name: name in self.pool._fleet.nodes)
 
     def ranks_on(self, name):
         return [process for on, _, process in self.started if on == name and process.poll() is None]
@@ -76,8 +76,8 @@ class Site:
         turn_until(self.loop, lambda: {self.placed(0), self.placed(1)} == set(placements), 30)
 
     def wait_out_silence(self):
-        goal = self.pool._tick + 2 * SILENT_TICKS
-        turn_until(self.loop, lambda: self.pool._tick > goal, 30)
+        goal = self.pool._fleet.tick + 2 * SILENT_TICKS
+        turn_until(self.loop, lambda: self.pool._fleet.tick > goal, 30)
 
     def mute(self, names):
         for name in names:
@@ -91,7 +91,7 @@ class Site:
 @contextlib.contextmanager
 def running(kind, folder, monkeypatch, nodes):
     """A ``Site`` of this kind with short timers. Replica 0 has started on a and b, and 1 on c and d."""
-    for module in (node, node_pool):
+    for module in (node, node_pool, _liveness):
         monkeypatch.setattr(module, "HEARTBEAT_S", 0.02)
     for name in ("RETRY_S", "GROW_S", "VERDICT_S"):
         monkeypatch.setattr(launcher, name, 0.02)
@@ -151,7 +151,7 @@ def test_a_node_reports_between_the_starts_of_ranks_that_are_slow_to_start(site,
 
 @pytest.mark.real_time
 def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site):
-    turn_until(site.loop, lambda: site.pool._nodes["c"].report.pids)
+    turn_until(site.loop, lambda: site.pool._fleet.nodes["c"].report.pids)
     site.view.commits = lambda replica, now: True
     site.mute("c")
     site.wait_out_silence()
@@ -171,7 +171,7 @@ def test_a_silent_node_is_replaced_and_kills_its_old_ranks_when_it_returns(site)
 @pytest.mark.real_time
 def test_without_a_spare_a_silent_node_is_given_up_only_for_a_preempted_holder(tmp_path, monkeypatch):
     with running(Site, tmp_path, monkeypatch, "abcd") as site:
-        turn_until(site.loop, lambda: site.pool._nodes["c"].report.pids)
+        turn_until(site.loop, lambda: site.pool._fleet.nodes["c"].report.pids)
         for rank in (*site.ranks_on("a"), *site.ranks_on("b")):
             rank.terminate = lambda: None  # it outlives SIGTERM, like a rank that saves
         partner = site.ranks_on("d")[0]
@@ -187,10 +187,10 @@ def test_without_a_spare_a_silent_node_is_given_up_only_for_a_preempted_holder(t
 
 @pytest.mark.real_time
 def test_a_node_that_is_given_up_as_soon_as_it_is_silent_counts_as_a_lost_host(site, capsys):
-    turn_until(site.loop, lambda: site.pool._nodes["c"].report.pids)
+    turn_until(site.loop, lambda: site.pool._fleet.nodes["c"].report.pids)
     site.wait_out_silence()  # the spare has now been heard for long enough
     site.view.supervisor.grace_s = lambda *facts: 0.0
-    part = site.pool._busy["c"]
+    part = site.pool._fleet.busy["c"]
     site.mute("c")
     turn_until(site.loop, lambda: part.is_given_up, 30)
     assert part.loss is not None and part.loss.code == "lost_host"
@@ -199,7 +199,7 @@ def test_a_node_that_is_given_up_as_soon_as_it_is_silent_counts_as_a_lost_host(s
 
 @pytest.mark.real_time
 def test_a_new_node_may_be_silent_until_it_has_started_ranks(site, monkeypatch):
-    monkeypatch.setattr(node_pool, "JOIN_TICKS", 10**6)
+    monkeypatch.setattr(_liveness, "NEW_TICKS", 10**6)
     site.mute("e")
     site.wait_out_silence()
     assert site.pool.spares()[0] == ["e"]
@@ -215,10 +215,10 @@ def test_a_dead_node_ends_its_replica_even_without_a_spare(site):
 
 
 def test_a_dead_node_is_blamed_and_not_the_rank_that_noticed_it(site, monkeypatch, capsys):
-    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
+    monkeypatch.setattr(_liveness, "SILENT_TICKS", 10**6)
     site.nodes["a"]._dial = lambda: None
     site.nodes["a"]._connection.lose("it has died")
-    turn_until(site.loop, lambda: "a" not in site.pool._nodes, 30)
+    turn_until(site.loop, lambda: "a" not in site.pool._fleet.nodes, 30)
     site.ranks_on("b")[0].terminate()
     site.expect("eebb", "ccdd")
     assert "node a does not answer" in site.launcher.reason(0) + site.launcher.reason(1)
@@ -240,8 +240,8 @@ def test_a_launcher_that_is_cut_off_from_all_nodes_restarts_nothing(site, head_s
     site.mute("abcde")
     site.wait_out_silence()
     site.unmute("e")  # the spare, which may be the first to be heard again
-    goal = site.pool._tick + head_start_ticks
-    turn_until(site.loop, lambda: site.pool._tick >= goal, 30)
+    goal = site.pool._fleet.tick + head_start_ticks
+    turn_until(site.loop, lambda: site.pool._fleet.tick >= goal, 30)
     site.unmute("abcd")
     site.wait_out_silence()
     assert [process.poll() for _, _, process in site.started] == [None] * 8

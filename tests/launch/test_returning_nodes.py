@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from ftruntime.heartbeat import Cleanup, Vitals
 from ftruntime.launch.hosts import Assignment
+from ftruntime.launch.nodes._liveness import SILENT_TICKS
 from ftruntime.launch.nodes._report_reader import Advance, ReportReader
 from ftruntime.launch.nodes.node_messages import NodeReport
-from ftruntime.launch.nodes.node_pool import SILENT_TICKS, NodePool
+from ftruntime.launch.nodes.node_pool import NodePool
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.wire import Endpoint, Loop
 from tests.driver.launchers import view_of
@@ -46,7 +47,7 @@ class Fleet:
                 work = None if seat == "spare" else Assignment(seat[0], 0, seat[1], 1, at)
                 pids = {seat[1]: 1} if work else {}
                 self.pool._reported(link, NodeReport(f"{seat}/1/a", at, work, pids, (), False))
-            self.pool._check()
+            self.pool._tick()
 
     def trickle(self, seats):
         for seat in seats:

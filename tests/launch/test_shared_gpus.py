@@ -2,7 +2,7 @@
 
 import pytest
 
-from ftruntime.launch.nodes import node, node_pool
+from ftruntime.launch.nodes import _liveness, node, node_pool
 from ftruntime.launch.ranks import locality
 from tests.driver.test_nodes import Site
 from tests.wire.pair import turn_until
@@ -40,9 +40,9 @@ def test_a_gpu_has_one_name_under_whichever_number_it_is_seen(monkeypatch, smi, 
     ids=["all GPUs for each task", "an overlap", "their own GPUs", "no GPUs"],
 )
 def test_nodes_that_share_gpus_get_one_warning(tmp_path, monkeypatch, capsys, nodes, warnings):
-    for module in (node, node_pool):
+    for module in (node, node_pool, _liveness):
         monkeypatch.setattr(module, "HEARTBEAT_S", 0.02)
-    monkeypatch.setattr(node_pool, "SILENT_TICKS", 10**6)
+    monkeypatch.setattr(_liveness, "SILENT_TICKS", 10**6)
     monkeypatch.setattr("ftruntime.launch.launcher.RETRY_S", 0.02)
     site = Site(tmp_path)
     try:

@@ -753,7 +753,7 @@ class Supervisor:
 
     def may_blame(self, number: Replica) -> bool:
         """Whether hosts may be blamed for the replica's last end. When a job ends, a scheduler kills healthy
-        ranks. A preempted host is spared by ``NodePool``, which knows which one it is."""
+        ranks. A preempted host is spared by ``HostBlame``, which knows which one it is."""
         is_intended = self[number].life.cause is Cause.JOB_ENDS or self._quit == number
         return not is_intended and not self.script.count.starts_over
 
