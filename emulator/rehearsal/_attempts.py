@@ -10,7 +10,7 @@ from typing import Final
 
 from conformance.journals.run_log import FAULTS
 from faultinject import Schedule, dump
-from ftruntime.launch.command import STEPS_LOST
+from ftruntime.launch.rules.outcome import STEPS_LOST
 from ftruntime.observe import echo
 from ftruntime.protocol.errors import ConfigError
 

@@ -32,7 +32,6 @@ from .rules.supervisor import TRIES
 from .torchrun_options import NOTICE, Translation, translate
 
 SETTINGS = {"show_default": True, "help_option_names": ["-h", "--help"]}
-STEPS_LOST = 3  # exit status
 NODE = "import sys; from ftruntime.launch.command import own_node; sys.exit(own_node(*sys.argv[1:]))"
 job_option = click.option("--job", default=Options.job, help="Name of the job.")
 
@@ -200,7 +199,8 @@ def run_job(options: Options, start_rank: StartRank | None = None) -> int:
         signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(1))
     try:
         job = LaunchedJob(options, start_rank)
-        return 0 if job.run() else STEPS_LOST if job.loses_steps else 1
+        job.run()
+        return job.status
     except (ConfigError, OSError) as error:
         echo(f"the job does not start: {error}")
         return 2 if isinstance(error, ConfigError) else 1

@@ -17,7 +17,7 @@ import time
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.checkpoints._earlier_runs import keep_finished
@@ -48,7 +48,7 @@ from ftruntime.observe.report import host_name
 from ftruntime.observe.sample_log import describe_samples, log_failed_step
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.going_back import describe_saved, saved_step
+from ftruntime.protocol.going_back import saved_step
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Replica
 from ftruntime.protocol.store import View
@@ -72,7 +72,6 @@ from ._history import Ending
 from ._resume import RECORDS, begin_launch, checked_words, end_launch, next_arguments
 from ._store_history import watch_history
 from ._terms import Term
-from .hosts import Assignment, Exited
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
 from .launcher import Launcher
 from .nodes._roll_call import RollCall, listen_error
@@ -90,10 +89,12 @@ from .ranks.torchrun import RankLogs, Torchrun
 from .ranks.warm_ranks import WarmRanks
 from .rules.failure import Ended
 from .rules.job_view import JobView, ReplicaView
+from .rules.outcome import Interruption, LastFacts, has_succeeded, loses_steps, outcome
 from .rules.supervisor import FINAL, Limits, ProcessState
 from .store import SupervisedStore
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
+PRINTERS: Final = {"info": inform, "warning": say, "error": say_error}
 REVIEW_S: Final = 1.0  # interval between checks whether the job can go on
 UNLIKE_TORCHRUN: Final = (
     "unlike torchrun, the launcher restarts a script that resumes, ends one that is idle, and kills what a "
@@ -176,7 +177,6 @@ class LaunchedJob:
         self._spec = _job_spec(options, store, begin_with, self._checkpoints)
         self._loop = Loop()
         self._families = Families(self._loop)
-        self._was_interrupted = False
         self._errors = ErrorOutput(self._loop, folder / "errors", options.history)
         self._warm = WarmRanks(self._loop, options.command, start_rank or starter_of(line))
         self._view = view = JobView(
@@ -204,10 +204,8 @@ class LaunchedJob:
             is_new_term or loses_nothing(folder, self._checkpoints, begin_with)
         )
         self._absences = Absences(self._loop, self._at, view, founds)
-        self._read_head = partial(read_head, store, key, options.job)
-        self._was_signalled = False
-        self._asked_to_stop = self._gave_up = ""  # why; only what comes first is set
-        self.loses_steps = False
+        self._interruption = Interruption()
+        self.status = 1  # with which the command exits
         self._at.write(folder)
         # The store comes last, so that no error leaves it running.
         self._store = None if external else self._supervise_store()
@@ -287,8 +285,7 @@ class LaunchedJob:
             inform(f"training continues while at least {quorum} up (min_replicas is {needed})")
 
     def run(self) -> bool:
-        """Supervise the job until it ends or is interrupted. Returns whether every replica trained to the
-        end."""
+        """Supervise the job until it ends or is interrupted. Returns whether it has trained to the end."""
         options = self._options
         inform(
             f"launching {options.replicas} replica{'s' * (options.replicas > 1)} x {options.ranks} "
@@ -305,37 +302,8 @@ class LaunchedJob:
             self._term.watch(lambda host: self._loop.call(partial(self._superseded, host)))
         try:
             self._loop.run()
-            if self._is_superseded:
-                return False
-            # The next launcher could not tell that these ranks are gone, so a resized job would wait for
-            # their leases. A node leaves them when the time after its SIGTERM runs out.
-            for replica in self._pool.hung_up() if self._pool else ():
-                self._launcher.end_lease(replica)
-            self._reporter.history.end_launch()
-            self._hand_over(is_last=True)  # before the term ends, upon which a successor reads it
-            self._continuity.close()
-            if self._term is not None:
-                self._term.announce("open" if self._view.busy else "ended")
-            self._errors.forward()
-            if self._succeeded():
-                self._families.release()
-            self._withdraw_note()
-            if options.resume:
-                end_launch(options.resume, options.folder, self._succeeded())
-            head = self._last_head()
-            self._note_export(head)
-            saved = self._what_is_saved(head)
-            self._reporter.history.note_ending(self._ending(head, saved))  # closing the launcher writes it
-            failures = [*self._offer_skip(), *self._failures()]
-            if summary := self._reporter.lost_time.summary():
-                inform(summary)
-            if self._options.replicas > 1 and saved and (versions := self._status_of("mixed_versions")):
-                say(versions)
-            for line in (*failures, *saved) if self.loses_steps else (*saved, *failures):
-                if line in saved and not self.loses_steps:
-                    inform(line)
-                else:
-                    (say if self._succeeded() else say_error)(line)
+            if not self._is_superseded:
+                self._conclude()
         finally:
             for part in (
                 self._absences,
@@ -355,33 +323,7 @@ class LaunchedJob:
                 # The job never began, and the mended script must not be held to its old settings or data.
                 (options.folder / "journals" / CONFIG).unlink(missing_ok=True)
             self._claim.close()
-        return self._succeeded()
-
-    def _withdraw_note(self) -> None:
-        """Leave no trace of a launch that the job has refused, or that has ended without training."""
-        if self._is_refused(_JOB_FINISHED) or self._succeeded():
-            with contextlib.suppress(OSError):
-                request(partial(withdraw_note, self._checkpoints, self._spec.job_id))
-
-    def _note_export(self, head: Head | None) -> None:
-        """Note whether the script has failed after the job's last step, so that it may be mended."""
-        folder = self._options.folder
-        if head is not None and (self._has_joined or self._succeeded()):
-            unexported = "yes" if head.finished and not self._succeeded() else ""
-            with contextlib.suppress(OSError):
-                if read_launch(folder).unexported != unexported:
-                    note_launch(folder, unexported=unexported)
-
-    def _succeeded(self) -> bool:
-        """Return whether the job trained to the end. Exit statuses are not enough: a script with its own
-        signal handler may exit with 0 when interrupted."""
-        is_done = self._states() == {ProcessState.DONE} and not self._was_interrupted
-        return is_done and not self._supervisor.due_work.failure(has_ended=True)
-
-    def _never_joined(self) -> bool:
-        """Return whether no rank has made a Trainer. A short job may end before this process hears from the
-        store, so the folder is checked too."""
-        return self._view.head is None and not has_config(self._options.folder / "journals")
+        return self.status == 0
 
     # -- the store -----------------------------------------------------------------------------
 
@@ -402,7 +344,7 @@ class LaunchedJob:
             self._start_store,
             self._supervisor.tries,
             lambda: full_disk(self._options.folder) or self._errors.last("store"),
-            self._store_failed,
+            lambda reason: self._give_up(f"the job has failed: its store is {reason}"),
         )
 
     def _start_store(self, life: int) -> subprocess.Popen[bytes]:
@@ -420,9 +362,6 @@ class LaunchedJob:
                 start_new_session=True,
             )
 
-    def _store_failed(self, reason: str) -> None:
-        self._give_up(f"the job has failed: its store is {reason}")
-
     # -- replicas ------------------------------------------------------------------------------
 
     def _listen_for_nodes(self, key: bytes) -> NodePool:
@@ -435,7 +374,7 @@ class LaunchedJob:
                 self._spec,
                 self._store_port,
                 self._view,
-                self._adopt,
+                lambda work: self._launcher.adopt(work),  # which is made after its hosts
                 self._read_config,
                 self._term.identity if self._term else None,
             )
@@ -444,34 +383,24 @@ class LaunchedJob:
         inform(f"run on each host: fthsdp node {at} --job {shlex.quote(self._options.job)} -- SCRIPT")
         return pool
 
-    def _adopt(self, work: Assignment) -> Exited | None:
-        return self._launcher.adopt(work)
-
     def _resume_arguments(self) -> tuple[str, ...]:
         given, script = self._options, self._supervisor.script
         return next_arguments(given.resume, given.command, given.folder, script) if given.resume else ()
 
-    def _states(self) -> set[ProcessState]:
-        return {self._view[replica].state for replica in range(self._options.replicas)}
-
-    def _given_up(self) -> list[Replica]:
-        replicas = range(self._options.replicas)
-        return [replica for replica in replicas if self._view[replica].state is ProcessState.AWAY]
-
-    def _changed(self, changed: ReplicaView) -> None:
-        replica, state = changed.number, changed.state
-        if has_failed := state in (ProcessState.RESTING, ProcessState.AWAY):
-            self._doubt_candidate(replica)
-        is_over = self._states() <= set(FINAL) or (self._supervisor.is_ending and not self._view.busy)
+    def _changed(self, replica: ReplicaView) -> None:
+        view, state = self._view, replica.state
+        if state in (ProcessState.RESTING, ProcessState.AWAY):
+            self._doubt_candidate(replica.number)
+        is_over = view.all_are(*FINAL) or (self._supervisor.is_ending and not view.busy)
         # Without a last save: whatever the other replicas have trained follows the refused script.
         if is_over or self._is_refused(JOB_REFUSED):
             self._stop()
-        elif has_failed or state is ProcessState.DONE:
+        elif state is not ProcessState.RUNNING:
             if state in FINAL:  # a later phase of the script may need another number
-                self._view.config = _noted_config(self._options)
+                view.config = _noted_config(self._options)
             self._end_if_stuck()
             if state is ProcessState.AWAY and not self._supervisor.is_ending:
-                self._offer_revival(replica)
+                self._offer_revival(replica.number)
 
     def _offer_revival(self, replica: Replica) -> None:
         """Say how to get back a replica that has failed for good, while the others train on."""
@@ -494,10 +423,9 @@ class LaunchedJob:
         if not (has_exited and life.failure and life.incarnation and head and candidate_of(head)):
             return
         is_restarted = not any(map(head.current, head.end.contributors))
-        at = Connect(self._spec.store, self._options.job, self._token)
         started_from = candidate_of(head) if is_restarted else ""
         try:
-            within(JOIN_S, partial(replica_failed, at, self._checkpoints, replica, started_from))
+            within(JOIN_S, partial(replica_failed, self._at, self._checkpoints, replica, started_from))
         except (OSError, ValueError, Unreachable) as error:
             say(f"the failure of replica {replica} cannot be noted in the last checkpoint: {error}")
 
@@ -511,7 +439,7 @@ class LaunchedJob:
         self._continuity.update(self._view.head, self._reporter.history, totals, is_last)
 
     def _is_refused(self, kind: str) -> bool:
-        ends = [self._supervisor[replica].life.end for replica in range(self._options.replicas)]
+        ends = [replica.status.life.end for replica in self._view]
         return any(end and end.record and end.record.kind == kind for end in ends)
 
     def _end_if_stuck(self) -> None:
@@ -526,7 +454,7 @@ class LaunchedJob:
     def _give_up(self, reason: str) -> None:
         say_error(reason)
         if not self._supervisor.is_ending:
-            self._gave_up = reason
+            self._interruption.gave_up = reason
             self._interrupted()
 
     def _superseded(self, host: str) -> None:
@@ -539,13 +467,13 @@ class LaunchedJob:
             self._loop.stop()
 
     def _signalled(self, insists: bool, number: int) -> None:
-        self._was_signalled = True
+        self._interruption.was_signalled = True
         self._continuity.sign.leave()
         is_first = not self._supervisor.is_ending
         if insists or is_first:
             self._interrupted(number)
         if is_first:
-            self._asked_to_stop = reason = f"the launcher got {signal.Signals(number).name}"
+            self._interruption.asked_to_stop = reason = f"the launcher got {signal.Signals(number).name}"
             self._reporter.history.note_ending(Ending("stopping", reason, self._reporter.step))
             if number != signal.SIGINT:
                 self._record_preemption(reason)
@@ -561,7 +489,7 @@ class LaunchedJob:
         self._hand_over()
 
     def _interrupted(self, number: int = signal.SIGTERM) -> None:
-        self._was_interrupted |= self._states() != {ProcessState.DONE}
+        self._interruption.is_early |= not self._view.all_are(ProcessState.DONE)
         if self._supervisor.is_ending or not (self._view.busy and self._notice_s):
             self._stop()
             return
@@ -581,95 +509,77 @@ class LaunchedJob:
         if self._pool is None:
             self._loop.stop()
         else:
-            self._pool.finish(0 if self._succeeded() else 1)
+            self._pool.finish(0 if has_succeeded(self._view, self._interruption) else 1)
 
-    def _failures(self) -> list[str]:
-        """Describe why the launcher stopped restarting replicas, in one line for each distinct reason."""
-        if self._states() == {ProcessState.DONE} and self._never_joined() and self._options.replicas > 1:
-            page = "docs/train.md in fthsdp's sources"
-            return [f"the script made no fthsdp.Trainer, so replicas shared nothing ({page})"]
-        away: dict[str, list[str]] = {}
-        for replica in self._given_up():
-            away.setdefault(self._view[replica].reason, []).append(str(replica))
-        lines = [f"the job has failed at replica {', '.join(names)}: {why}" for why, names in away.items()]
-        failure = self._supervisor.due_work.failure(has_ended=self._states() == {ProcessState.DONE})
-        return [f"the job has failed: {failure}"] * bool(failure) + lines
+    def _conclude(self) -> None:
+        """Leave the job to the next launcher, and say how this launch has ended."""
+        options, view, history = self._options, self._view, self._reporter.history
+        succeeded = has_succeeded(view, self._interruption)
+        # The next launcher could not tell that these ranks are gone, so a resized job would wait for their
+        # leases. A node leaves them when the time after its SIGTERM runs out.
+        for replica in self._pool.hung_up() if self._pool else ():
+            self._launcher.end_lease(replica)
+        history.end_launch()
+        self._hand_over(is_last=True)  # before the term ends, upon which a successor reads it
+        self._continuity.close()
+        if self._term is not None:
+            self._term.announce("open" if view.busy else "ended")
+        self._errors.forward()
+        if succeeded:
+            self._families.release()
+        # Leave no trace of a launch that the job has refused, or that has ended without training.
+        if self._is_refused(_JOB_FINISHED) or succeeded:
+            with contextlib.suppress(OSError):
+                request(partial(withdraw_note, self._checkpoints, self._spec.job_id))
+        if options.resume:
+            end_launch(options.resume, options.folder, succeeded)
+        # A short job may end before this process hears from the store, so the folder is checked too.
+        has_joined = view.head is not None or has_config(options.folder / "journals")
+        head = self._last_head(has_joined, succeeded)
+        if summary := self._reporter.lost_time.summary():
+            inform(summary)
+        status: dict[str, Any] = {}
+        if head and (options.replicas > 1 or loses_steps(view, self._interruption, head)):
+            with contextlib.suppress(Unreachable):
+                status = look(self._at)
+        is_by_script = head is not None and not succeeded and self._script_has_stopped(head)
+        end = outcome(
+            view, self._interruption, LastFacts(options.folder, head, status, has_joined, is_by_script)
+        )
+        self.status = end.status
+        # Closing the launcher writes it.
+        history.note_ending(Ending(end.state, end.reason, head.end.step if head else self._reporter.step))
+        if end.failed_step:
+            log_failed_step(options.folder / "journals", end.failed_step, self._supervisor.progress.samples)
+        for level, line in end.lines:
+            PRINTERS[level](line)
 
-    def _offer_skip(self) -> list[str]:
-        """Record the samples on which the job has failed as those of its next step, and return a line with
-        the command that skips them."""
-        head, progress = self._view.head, self._supervisor.progress
-        if head is None or head.finished or not (progress.samples and self._given_up()):
-            return []
-        folder, step = self._options.folder, progress.highest + 1
-        log_failed_step(folder / "journals", step, progress.samples)
-        return [
-            f"step {step} was not reached, and {describe_samples(progress.samples)} were being trained. "
-            f"If they are the cause, run `fthsdp tell {shlex.quote(str(folder))} skip {step}` and relaunch"
-        ]
-
-    def _ending(self, head: Head | None, saved: list[str]) -> Ending:
-        """Judge this launch. Exit status 1 does not tell a job that has failed from one that was stopped."""
-        step = head.end.step if head else self._reporter.step
-        asked = self._asked_to_stop
-        if head and head.finished and head.steering.goal is not None:
-            if self._succeeded() or not self._script_has_stopped(head):
-                asked = "fthsdp tell or job.stop() has stopped the job"
-        elif self._succeeded():
-            return Ending("ended", "", step)
-        # A replica that trained the last step and is given up has failed after the loop, as in an export.
-        last = {member.replica for member in head.end.contributors} if head and head.finished else set()
-        if asked and not (self._gave_up or self.loses_steps or last.intersection(self._given_up())):
-            return Ending("stopped", asked, step)
-        reasons = [*(saved if self.loses_steps else ()), self._gave_up, *self._failures()]
-        return Ending("failed", "\n".join(filter(None, reasons)), step)
-
-    def _script_has_stopped(self, head: Head) -> bool:
-        """Whether ``job.stop()`` is known to have set the last step. It excuses no failure."""
-        note = folder_of(self._checkpoints, head.chain[0].lineage) / STOPPED
-        with contextlib.suppress(OSError, ConfigError):
-            return within(JOIN_S, partial(read_note, note, int)) == head.until
-        return False
-
-    def _last_head(self) -> Head | None:
-        if self._supervisor.script.is_plain:
-            self._read_head()  # gives the store time to keep the last reports, before it is killed
+    def _last_head(self, has_joined: bool, succeeded: bool) -> Head | None:
+        """Return the last head with all its checkpoints, and note what later launches must know of it."""
+        folder, is_plain = self._options.folder, self._supervisor.script.is_plain
+        # Without a Trainer, the read gives the store time to keep the last reports before it is killed.
+        head = (read_head(self._at) or self._view.head) if has_joined or is_plain else None
+        if head is None or is_plain:
             return None
-        return None if self._never_joined() else self._read_head() or self._view.head
-
-    def _what_is_saved(self, head: Head | None) -> list[str]:
-        """Return a line that tells the user which step is saved, or [] if the job has no head. Also set
-        ``loses_steps`` if the job should have saved its newest step and has not, and keep a finished
-        job's checkpoint."""
-        if head is None:
-            return []
+        unexported = "yes" if head.finished and not succeeded else ""  # the script may then be mended
+        with contextlib.suppress(OSError):
+            if (self._has_joined or succeeded) and read_launch(folder).unexported != unexported:
+                note_launch(folder, unexported=unexported)
         run = folder_of(self._checkpoints, head.chain[0].lineage)
         with contextlib.suppress(OSError, ConfigError):
             head = within(JOIN_S, partial(with_unlisted, self._view.config, head, run))
-        unsaved = saved_step(head) < head.end.step
         # The ranks do this too, but not after sys.exit(0), or if SIGTERM ends them at the last step.
-        if self._succeeded() or (head.finished and not unsaved):
+        if succeeded or (head.finished and saved_step(head) >= head.end.step):
             last = head.checkpoints[-1] if head.checkpoints else head.chain[0]
             keep_finished(run, last.step, last.lineage, head)
-        self.loses_steps = unsaved and not self._succeeded() and (head.finished or self._was_signalled)
-        ended = head.finished and (self._succeeded() or unsaved)
-        line = f"the job has {'ended' if ended else 'stopped'}, and {describe_saved(head)}"
-        if self.loses_steps and (cause := self._status_of("unsaved")):
-            line += f"; the last attempt to save has failed: {cause}"
-        elif self.loses_steps and not head.finished:
-            line += "; the last save was interrupted, or did not advance"
-        elif unsaved and self._succeeded() and not head.finished:
-            line += "; the script has left its loop without a save: end the job with job.stop()"
-        if loss := self._supervisor.due_work.loss(before=math.inf if head.finished else saved_step(head)):
-            line += f"; {loss}"
-        return [line]
+        return head
 
-    def _status_of(self, key: str) -> str:
-        """Return one text of the job's status, or "" if the store cannot tell."""
-        try:
-            return str(look(Connect(self._spec.store, self._options.job, self._token))[key])
-        except (Unreachable, KeyError):  # or the store has no head
-            return ""
+    def _script_has_stopped(self, head: Head) -> bool:
+        note = folder_of(self._checkpoints, head.chain[0].lineage) / STOPPED
+        with contextlib.suppress(OSError, ConfigError):
+            if head.finished and head.steering.goal is not None:
+                return within(JOIN_S, partial(read_note, note, int)) == head.until
+        return False
 
 
 def _reach_checkpoints(options: Options) -> Path:

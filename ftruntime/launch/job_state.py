@@ -103,9 +103,9 @@ def has_lost_store(folder: Path) -> bool:
     return has_config(folder / "journals") and not (folder / "store" / LOG).exists()
 
 
-def read_head(store: Where, token: bytes, job: str) -> Head | None:
+def read_head(at: Connect) -> Head | None:
     """Return the store's head, or None if it has none or does not answer at once."""
-    view = _read_view(store, token, job, READ_S)[0]
+    view = _read_view(where(at.store), checked_token(at.token), at.job, READ_S)[0]
     return view.head if view else None
 
 

@@ -23,6 +23,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from ftruntime._failure_causes import FailureCause
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import Journal
@@ -106,10 +108,8 @@ class Launcher:
         self._calls = 0
         self._earlier_stop = EarlierStop(loop, self._ask, self._store_problem)
         self._store_outages = StoreOutages(loop, self._ask, self.reporter.lost_time)
-        token, callbacks = (
-            checked_token(at.token),
-            StoreCallbacks(self._answered, self._watched, view.see_leaders),
-        )
+        token = checked_token(at.token)
+        callbacks = StoreCallbacks(self._answered, self._watched, view.see_leaders)
         self._client = connect(loop, where(at.store), token, PeerIdentity("launcher", at.job), callbacks)
         self._tell = partial(tell_leader, loop, token, at.job)
         for replica in view:
@@ -194,10 +194,8 @@ class Launcher:
                 raise problem
             resume = self._resume()  # first, since it adds the work of earlier launches to ``earlier``
             earlier = self._supervisor.script.earlier(self._launched_at)
-            ranks = replica.number, replica.life, 0, self._view.ranks
-            work = Assignment(
-                *ranks, missing=missing, failed_at=replica.failed_at, earlier=earlier, resume=resume
-            )
+            work = Assignment(replica.number, replica.life, 0, self._view.ranks, missing=missing)
+            work = replace(work, failed_at=replica.failed_at, earlier=earlier, resume=resume)
             self._hosts.start(work, partial(self._exited, replica, replica.life))
         except OSError as error:
             self._fail(replica, Failure(f"it cannot be started: {error}", Ended.UNSTARTED))

@@ -25,6 +25,8 @@ Withdrawal = Callable[[], None]
 
 
 class HostBlame:
+    """Writes the records of the hosts of ``fleet`` (``host_records.py``)."""
+
     def __init__(self, loop: Loop, fleet: Fleet, view: JobView) -> None:
         self._loop = loop
         self._fleet = fleet
@@ -74,9 +76,8 @@ class HostBlame:
         parts = {fleet.part(replica, position): position for position in failure.culprits}
         if not (parts and self._view.supervisor.may_blame(replica)):
             return
-        if fault == "hang" and any(
-            part.failed_unheard and part not in parts for part in fleet.parts[replica]
-        ):
+        accusers = (part for part in fleet.parts[replica] if part not in parts)
+        if fault == "hang" and any(part.failed_unheard for part in accusers):
             return  # to a host that is cut off, all others look silent
         if fault == "wrong bits" and len(parts) > MOST_SUSPECTS:
             say(f"the mismatch of replica {replica} may come from {len(parts)} hosts, so none is replaced")
@@ -89,7 +90,8 @@ class HostBlame:
                 continue
             host, rank = fleet.hosts[part.node], f"{rank_of(position)} of replica {replica}"
             say(f"the failure is attributed to host {host}, which ran rank {rank} ({fault})")
-            for blame in self._view.supervisor.blamed(replica, [part.node] * (fault in ("crash", "hang"))):
+            doubtful = [part.node] if fault in ("crash", "hang") else []  # the script may be at fault
+            for blame in self._view.supervisor.blamed(replica, doubtful):
                 self._withdrawals[blame] = partial(self._withdraw, host, self._records[host].suspect)
             is_frequent = (self._records[host].failures + 1) % SUSPECT_FAILURES == 0  # also after ``admit``
             self._records.failed(host, part.node, reason, (fault != "crash" or is_frequent) and not is_proved)
@@ -102,9 +104,8 @@ class HostBlame:
         if self._withdrawals:
             supervisor, now = self._view.supervisor, self._loop.now()
             training = (replica for replica in self._fleet.parts if self._view.commits(replica, now))
-            for blame in supervisor.acquit(
-                passed, {node for one in training for node in self._fleet.nodes_of(one)}
-            ):
+            nodes = {node for replica in training for node in self._fleet.nodes_of(replica)}
+            for blame in supervisor.acquit(passed, nodes):
                 self._withdrawals[blame]()
             self._withdrawals = {blame: self._withdrawals[blame] for blame in supervisor.blames}
 
@@ -139,9 +140,8 @@ class HostBlame:
                 self._records.failed(host, part.node, reason, suspect=True)
                 withdrawals.append(partial(self._withdraw, host, was_suspect))
                 if not was_suspect:
-                    self._loop.after(
-                        SUSPECT_S, partial(self._end_suspicion, host, self._records[host].failed_at)
-                    )
+                    failed_at = self._records[host].failed_at
+                    self._loop.after(SUSPECT_S, partial(self._end_suspicion, host, failed_at))
                 self._fleet.unseat(part)
                 yield part, reason
 

@@ -34,6 +34,8 @@ NEW_TICKS: Final = 60  # unless it has joined within so many, and has no ranks y
 
 
 class Liveness:
+    """Judges the nodes of ``fleet`` by the ticks at which they were last heard."""
+
     def __init__(self, fleet: Fleet, view: JobView) -> None:
         self._fleet = fleet
         self._view = view

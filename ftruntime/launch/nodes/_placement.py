@@ -29,6 +29,8 @@ Seats = list[Host | None]  # in rank order, with None where no node is left
 
 
 class Placement:
+    """Chooses among the nodes of ``fleet``, by the rules of ``place_replica``."""
+
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
         self._joined_tick = 0  # of the last node

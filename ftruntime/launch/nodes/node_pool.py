@@ -247,14 +247,15 @@ class NodePool(Hosts):
                 self._send(self._fleet.nodes[part.node])
 
     def _send(self, node: Joined) -> None:
-        loss = self._loss if node.report.own_folder else None
-        order = NodeOrder(self._job, self._store_port, None, "run", loss=loss)
+        order = NodeOrder(self._job, self._store_port, None, "run")
         if (part := self._fleet.busy.get(node.name)) is not None:
-            order = replace(
-                order, assignment=part.assignment, action=part.action, signal=part.signal, stops=part.stops
+            order = NodeOrder(
+                self._job, self._store_port, part.assignment, part.action, part.signal, part.stops
             )
         elif node.report.pids and (work := node.report.assignment) and self._view.has_returned(work.replica):
-            order = replace(order, assignment=work, action="notice")
+            order = NodeOrder(self._job, self._store_port, work, "notice")
+        if self._loss is not None and node.report.own_folder:
+            order = replace(order, loss=self._loss)
         if order != node.sent:
             node.sent = order
             node.connection.send(Frame(order))
@@ -300,12 +301,8 @@ class NodePool(Hosts):
     def _steady_part(self, node: Joined) -> Part | None:
         """Return what ``node`` runs, unless a repetition of its report could still ask for an action."""
         report, part = node.report, self._fleet.busy.get(node.name)
-        if (
-            report.unfit
-            or report.leaving
-            or report.exits
-            or (report.own_folder and report.config != node.noted)
-        ):
+        has_new_config = report.own_folder and report.config != node.noted
+        if report.unfit or report.leaving or report.exits or has_new_config:
             return None
         return part if part is not None and part.assignment == report.assignment else None
 
@@ -428,9 +425,8 @@ class NodePool(Hosts):
         fleet.records.refresh()
         self._look_for_loss()
         for host in fleet.excluded():
-            if (part := fleet.busy.get(fleet.holders[host])) and fleet.records[
-                host
-            ].excluded_by == "operator":
+            part = fleet.busy.get(fleet.holders[host])
+            if part is not None and fleet.records[host].excluded_by == "operator":
                 self._give_notice(part, FailureCause.EXCLUDED_HOST, f"an operator has excluded host {host}")
         for node, reason in liveness.silent_nodes():
             node.connection.lose(reason)

@@ -98,11 +98,10 @@ class GpuLoss:
     def can_grow(self, replica: ReplicaView, veto: str) -> bool:
         """Return whether a restart would give ``replica`` more ranks."""
         try:
-            return len(self._left_out(replica, self._unusable(replica.number), veto)) < len(
-                replica.status.missing
-            )
+            missing = self._left_out(replica, self._unusable(replica.number), veto)
         except ValueError:
             return False
+        return len(missing) < len(replica.status.missing)
 
     def _unusable(self, replica: Replica) -> dict[Position, str]:
         with contextlib.suppress(OSError):  # if the folder cannot be read, the last list stays valid
