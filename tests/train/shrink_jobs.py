@@ -81,7 +81,7 @@ def train(case: Case, folder: Path) -> None:
     job = Trainer(
         model, optimizer, data=DataLoader(TensorDataset(*data.tensors, torch.arange(len(data))), BATCH),
         accumulation=case.accumulation, max_norm=MAX_NORM, after_update=log, save_every=case.steps,
-        batch="constant", config=config | case.config, audit=True,
+        batch="constant", config=config | case.config, audit=True, within_replica=True,
     )  # fmt: skip
     for step in job.steps(case.steps):
         if not step.warm_up:

@@ -193,6 +193,7 @@ def habits_script(case, folder):
         model, optimizers, data=loader(), scheduler=torch.optim.lr_scheduler.StepLR(optimizers[0], 2, 0.9),
         state={"own": own}, after_update=lambda update: own["loss"].add_(update.loss), max_norm=0.5,
         config={"timeouts": TIMEOUTS, "compare_every": 1, **case.config}, audit=True,
+        batch="elastic", within_replica=True,
     )  # fmt: skip
     attempt = 0
     for step in job.steps(case.steps):
