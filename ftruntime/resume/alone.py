@@ -103,7 +103,8 @@ def _found(start: Start, jobs: Jobs) -> Choice:
     jobs = [job for job in jobs if job.note.process and job.id not in replaced]
     restarted = [job for job in jobs if job.id in own]
     earlier = [job for job in _trials_with(restarted, here, jobs) if _is_elsewhere(job, here)]
-    groups: list[Jobs] = [[*restarted, *(job for job in earlier if state_of(job) in ENDED)]]
+    earlier = [job for job in earlier if state_of(job) in ENDED and job.note.replaces not in own]
+    groups: list[Jobs] = [[*restarted, *earlier]]
     groups += [_trials_with([job], here, jobs) for job in _unfinished(start, jobs)]
     groups.sort(key=lambda group: all(start.changes(job, job.id in own) & ~Change.WEIGHTS for job in group))
     found = Choice(Action.BEGIN)
