@@ -141,14 +141,14 @@ nav:
           - fthsdp/doctor/README.md
       - Test harness:
           - conformance/README.md
-          - conformance/simulator/README.md
+          - emulator/simulator/README.md
           - faultinject/README.md
-          - emulator/README.md
+          - emulator/virtual/README.md
           - emulator/gpu/README.md
-          - emulator/rehearsal/README.md
-          - emulator/scratch/README.md
-          - emulator/timing/README.md
-          - fthsdp/crashtest/README.md
-          - fthsdp/validate/README.md
-          - tests/tools/museum/README.md
-          - tests/tools/emulator_museum/README.md
+          - emulator/dry_run/README.md
+          - emulator/dry_run/scratch/README.md
+          - emulator/gpu/timing/README.md
+          - conformance/crashtest/README.md
+          - emulator/forecast/README.md
+          - tests/tools/regressions/README.md
+          - tests/tools/emulator_regressions/README.md

@@ -9,7 +9,8 @@ from typing import get_args
 import msgspec
 import pytest
 
-from .checker.guarantees import INVARIANTS
+from faultinject.checker.guarantees import INVARIANTS
+
 from .explain import example
 from .options import given
 from .results import Backend, Check, Outcome, Results, verdict, versions

@@ -11,8 +11,8 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from ftruntime.files import read_bounded
-from ftruntime.formats import refusal_of_json
+from ftruntime.system.files import read_bounded
+from ftruntime.system.formats import refusal_of_json
 
 VERSION: Final = 2  # 1 has no "does not apply"
 Outcome: TypeAlias = Literal[

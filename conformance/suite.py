@@ -33,12 +33,13 @@ from typing import Any, ClassVar, Final, TypeVar
 
 import pytest
 
-from .checker.constant_batch import ConstantBatch
-from .checker.going_back import GoingBack
-from .checker.run import ALL
-from .checker.same_program import SameProgram
-from .checker.shrinking import Shrinking
-from .checker.whole_checkpoints import WholeCheckpoints
+from faultinject.checker.constant_batch import ConstantBatch
+from faultinject.checker.going_back import GoingBack
+from faultinject.checker.run import ALL
+from faultinject.checker.same_program import SameProgram
+from faultinject.checker.shrinking import Shrinking
+from faultinject.checker.whole_checkpoints import WholeCheckpoints
+
 from .processes import Pool
 
 _LATER_GUARANTEES: Final = (

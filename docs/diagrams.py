@@ -42,13 +42,13 @@ ROOT = Path(__file__).resolve().parent.parent
 if str(ROOT) not in sys.path:  # so that the script runs without an installation
     sys.path.insert(0, str(ROOT))
 
-from conformance.simulator import costs  # noqa: E402
+from conformance.crashtest.faults import SUPPORTED  # noqa: E402
 from docs import job_file_keys, reference, variables  # noqa: E402
-from emulator.rehearsal.faults import KINDS as REHEARSED  # noqa: E402
+from emulator.dry_run.faults import KINDS as REHEARSED  # noqa: E402
+from emulator.simulator import costs  # noqa: E402
 from faultinject import KINDS  # noqa: E402
 from faultinject.vocabulary import JOB_KINDS  # noqa: E402
 from faultinject.vocabulary.base import PLACES  # noqa: E402
-from fthsdp.crashtest.faults import SUPPORTED  # noqa: E402
 from ftruntime.protocol import advance, config, head, recovery, registry, tap  # noqa: E402
 from ftruntime.protocol import catch_up_path as way  # noqa: E402
 
@@ -292,7 +292,7 @@ MAKERS: dict[str, Callable[..., str]] = {
 
 def pages() -> list[Path]:
     """Return every page that may hold generated blocks."""
-    folders = ".", "ftruntime/protocol", "emulator", "conformance/simulator"
+    folders = ".", "ftruntime/protocol", "emulator/virtual", "emulator/simulator"
     readmes = [ROOT / folder / "README.md" for folder in folders]
     return [*readmes, *sorted((ROOT / "docs").rglob("*.md"))]
 

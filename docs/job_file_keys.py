@@ -9,8 +9,8 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from fthsdp.validate.job import PlannedJob, Section
-from fthsdp.validate.quantities import kind_of
+from emulator.forecast.job import PlannedJob, Section
+from emulator.forecast.quantities import kind_of
 
 TITLE = """\
 This page lists every key that [`fthsdp validate`](validate.md) reads.

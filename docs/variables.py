@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from ftruntime import limits
+from ftruntime.health import limits
 from ftruntime.observe.settings import Observe
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -130,7 +130,8 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
     "Compiled code": {
         "FTHSDP_COMPILED": (
             "the cache",
-            "The folder of the [emulator](../emulator/README.md)'s compiled core, or `off` for plain Python.",
+            "The folder of the [emulator](../emulator/virtual/README.md)'s compiled core, "
+            "or `off` for plain Python.",
         ),
         "FTHSDP_CACHE": (
             "`fthsdp` in `$XDG_CACHE_HOME` or `~/.cache`",

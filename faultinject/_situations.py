@@ -24,7 +24,7 @@ from .shape import JobShape
 LONG_RECOVERY: Final = 3  # steps
 UNVOTED_POINTS: Final = ("round.reduced", "round.measured")  # with all sums, but before the rank's vote
 WRITING_POINTS: Final = ("checkpoint.save", "checkpoint.saved")  # before a checkpoint is sealed
-Entry: TypeAlias = Sequence[Any]  # of the event log (``conformance/checker/entries.py``)
+Entry: TypeAlias = Sequence[Any]  # of the event log (``faultinject/checker/entries.py``)
 
 
 class Situation(enum.StrEnum):

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from ftruntime.files import check_rows, decoded, read_input
-from ftruntime.formats import refusal
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_FILE_MIB
+from ftruntime.system.files import check_rows, decoded, read_input
+from ftruntime.system.formats import refusal
 
 from .check import check_fault
 from .decode import decode_job, decode_of_kinds, refuse_unknown

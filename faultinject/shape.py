@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from ftruntime.placement import lay_out
+from ftruntime.launch.rules.placement import lay_out
 from ftruntime.protocol.sizes import refusal_of_size
 
 from .errors import ScheduleError, shown

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-from emulator.rehearsal.summary import FILE, LIGHT_MODEL, untested
+from emulator.dry_run.summary import FILE, LIGHT_MODEL, untested
 from faultinject._situations import unmet_line
 
 

@@ -1,5 +1,5 @@
 """The pytest plugin of ``fthsdp run -- pytest``. It skips each test that has read placeholders, or whose
-fixtures or module have (``emulator/rehearsal/user_tests.py``)."""
+fixtures or module have (``emulator/dry_run/user_tests.py``)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from ftruntime.launch.hook import private_names
 
-_tests: Final = private_names().load("emulator.rehearsal.user_tests")  # the project may have an ``emulator``
+_tests: Final = private_names().load("emulator.dry_run.user_tests")  # the project may have an ``emulator``
 
 
 def begin() -> None:

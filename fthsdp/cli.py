@@ -22,9 +22,9 @@ from typing import Any, NamedTuple, NoReturn
 
 import click
 
-from ftruntime.command_line import BAD_INPUT, INTERRUPTED, OK, SHADOWED, UserError, one_line
 from ftruntime.compiled import ROOT, NoCore
 from ftruntime.compiled.cache import cached_core
+from ftruntime.system.command_line import BAD_INPUT, INTERRUPTED, OK, SHADOWED, UserError, one_line
 
 USE_COMPILED_CORE = ("emulate", "replay", "validate", "sweep")  # others patch or copy the classes of the core
 
@@ -85,7 +85,7 @@ GROUPS: dict[str, dict[str, Command]] = {
         ),
     },
     "Test fthsdp itself": {
-        "fuzz": Command("fthsdp.selftest.fuzz.command:fuzz", "Fuzz the protocol with random faults."),
+        "fuzz": Command("fthsdp.commands.fuzz:fuzz", "Fuzz the protocol with random faults."),
         "conformance": Command(
             "fthsdp.commands.conformance:conformance", "Compare reports of pytest --pyargs conformance."
         ),

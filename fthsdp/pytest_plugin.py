@@ -25,16 +25,15 @@ from typing import TYPE_CHECKING, Any, Final
 import pytest
 
 if TYPE_CHECKING:
+    from conformance.crashtest.fixture import CrashTester
+    from conformance.crashtest.whole_jobs import WholeJobs
     from conformance.scale.dry_run import DryRun
-
-    from .crashtest._whole_jobs import WholeJobs
-    from .crashtest.fixture import CrashTester
 
 _LOADING: Final = threading.RLock()  # pytest-xdist reads each worker's reports on a thread of its own
 _SHOWING: Final = threading.Lock()  # a crash test runs its jobs on threads
 _SUMMARY: Final = pytest.StashKey[dict[str, list[str]]]()  # lines by the name of their fixture
 _WORKER_SUMMARY: Final = "fthsdp_summary"
-DRY_RUN_HOOK: Final = "emulator.rehearsal.rank"  # of the processes below ``fthsdp run``
+DRY_RUN_HOOK: Final = "emulator.dry_run.rank"  # of the processes below ``fthsdp run``
 SUITES_PLUGIN: Final = "conformance.plugin"
 OPTIONS_WITH_VALUE: Final = ("--backend", "--conformance-xfails", "--conformance-report")
 OPTIONS: Final = ("--certified", *OPTIONS_WITH_VALUE)
@@ -90,7 +89,7 @@ def pytest_report_from_serializable(config: pytest.Config, data: dict[str, Any])
 @pytest.fixture(scope="session")
 def crashtest(pytestconfig: pytest.Config) -> Iterator[CrashTester]:
     """Inject faults, and compare with a run without any: ``crashtest("train.py", cases=20)``."""
-    from .crashtest.fixture import CrashTester
+    from conformance.crashtest.fixture import CrashTester
 
     with closing(CrashTester(partial(_show_progress, pytestconfig))) as tester:
         yield tester
@@ -112,7 +111,7 @@ def dry_run(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactor
 @pytest.fixture(scope="session")
 def _whole_jobs(pytestconfig: pytest.Config, crashtest: CrashTester) -> Iterator[WholeJobs]:
     """Run the conformance suite's whole jobs, which may not import the crash test themselves."""
-    from .crashtest._whole_jobs import WholeJobs
+    from conformance.crashtest.whole_jobs import WholeJobs
 
     stops_early = bool(pytestconfig.getoption("maxfail"))
     jobs = WholeJobs(crashtest.servers, partial(_show_progress, pytestconfig), stops_early)

@@ -1,7 +1,7 @@
 """How much memory and network traffic the runtime needs at one rank, beside the model's own.
 
 The runtime allocates by these constants, and ``fthsdp validate`` plans by them. A test on mock GPUs compares
-the result with what a ``Trainer`` allocates (``tests/gpu/memory_cases.py``).
+the result with what a ``Trainer`` allocates (``tests/emulator/gpu/memory_cases.py``).
 """
 
 from __future__ import annotations

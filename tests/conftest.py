@@ -57,7 +57,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 pytest.register_assert_rewrite("tests.tools.device_suite", "tests.tools.runtime_suite")
 
 # A package of its own, which tests/conformance/test_plugin.py runs as a user would.
-collect_ignore = ["third_party"]
+collect_ignore = ["conformance/third_party"]
 
 # Tests of timeouts that our classes inherit from the conformance suites, which know no mark of ours.
 INHERITED_REAL_TIME = ("test_g8_a_lease_", "test_g8_a_member_may_be_late_", "test_g10_who_does_not_come_")

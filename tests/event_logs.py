@@ -8,9 +8,9 @@ from pathlib import Path
 
 import msgspec
 
-from conformance.checker import Entry, LogReader, Result, check
-from conformance.journals.run_log import streamed_log
-from emulator.results.lost_time import Stalls, Timeline
+from emulator.virtual.results.lost_time import Stalls, Timeline
+from faultinject.checker import Entry, LogReader, Result, check
+from faultinject.journals.run_log import streamed_log
 
 
 def write(path: str | Path, entries: Iterable[Entry], block: int = 65_536) -> None:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from conformance.checker import Entry
-from emulator.results.lost_time import Stalls
-from fthsdp.validate.history import History, Watcher
-from fthsdp.validate.job import PlannedJob
-from fthsdp.validate.job_file import _converted, _typed
+from emulator.forecast.history import History, Watcher
+from emulator.forecast.job import PlannedJob
+from emulator.forecast.job_file import _converted, _typed
+from emulator.virtual.results.lost_time import Stalls
+from faultinject.checker import Entry
 
 
 def parse_job(text: str) -> PlannedJob:

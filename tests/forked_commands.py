@@ -20,14 +20,14 @@ from functools import cache, partial
 from pathlib import Path
 from unittest import mock
 
-from emulator.rehearsal.origin import ForkedOrigin, exit_status
-from fthsdp.crashtest.submission import PRELOADED
-from fthsdp.crashtest.torchrun import ranks_program, run_torchrun, torchrun_arguments
-from ftruntime.command_line import SHADOWED
+from conformance.crashtest.submission import PRELOADED
+from conformance.crashtest.torchrun import ranks_program, run_torchrun, torchrun_arguments
+from emulator.dry_run.origin import ForkedOrigin, exit_status
 from ftruntime.launch.ranks.fork_server import Fork, ForkServer
 from ftruntime.launch.ranks.program import home_of, run_main
 from ftruntime.launch.ranks.warm_generators import noting_generators
 from ftruntime.launch.ranks.warm_server import ROOM, _show_in_proc
+from ftruntime.system.command_line import SHADOWED
 from tests.processes import EARLY, FTHSDP, ROOT
 
 WITH_RANKS = (["-m", "fthsdp", "launch"], ["-m", "fthsdp", "node"], ["-m", "ftruntime.launch"])

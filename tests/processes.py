@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from emulator.workers.ports import free_port
+from emulator.virtual.workers.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[1]
 FTHSDP = [sys.executable, "-c", "from fthsdp.cli import main; main()"]

@@ -11,9 +11,9 @@ from click.testing import CliRunner
 
 from faultinject import JobShape
 from fthsdp.cli import main
-from ftruntime.files import read_bounded
 from ftruntime.protocol import sizes
 from ftruntime.protocol.config import load
+from ftruntime.system.files import read_bounded
 
 ROOT = Path(__file__).parent.parent
 JOB = "cluster: {gpus: 16}\nmodel: {parameters: 1B, step: 1 s}\nlayout: {replicas: 2}\n"

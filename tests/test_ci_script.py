@@ -126,7 +126,7 @@ def test_a_nightly_search_draws_a_seed_and_prints_it_unless_one_is_given():
     (printed, used), (other, _) = seeds(), seeds()
     assert printed == used != other
     assert seeds("--seed", "7") == seeds("--seed=7") == ["7", "7"]
-    searches = re.findall(r"commands = (\S+) .*(?:fuzz|tests.campaign)", (ROOT / "tox.ini").read_text())
+    searches = re.findall(r"commands = (\S+) .*(?:fuzz|tests.jobs.campaign)", (ROOT / "tox.ini").read_text())
     assert searches == [".ci/with-seed"] * 2
 
 

@@ -51,17 +51,22 @@ def test_the_gate_takes_named_tests_unrecorded_ones_and_those_that_are_cheap_by_
     class Job:
         argname, scope = "job", "module"
 
-    taken = [*items("tests/simulator/test_histories.py", 1), *items("cheap", 2), *items("unrecorded", 1)]
+    taken = [
+        *items("tests/emulator/simulator/test_histories.py", 1),
+        *items("cheap", 2),
+        *items("unrecorded", 1),
+    ]
     left = [*items("tests/cuda/a", 1), *items("many", 50), *items("pays", 1, Job), *items("shares", 1, Job)]
     seconds = {"cheap::test": 0.5, "many::test": 0.5, "pays::test": 30.0, "shares::test": 0.1}
-    seconds["tests/simulator/test_histories.py::test"] = 30.0
+    seconds["tests/emulator/simulator/test_histories.py::test"] = 30.0
     assert gate.chosen([*left, *taken], seconds) == taken
 
 
 def test_the_gate_takes_the_dear_quick_tests_from_the_readme_wherever_they_are():
-    dear, left = items("tests/stores/dear", 2), [*items("cheap", 1), *items("unrecorded", 1)]
+    dear, left = items("tests/ftruntime/stores/dear", 2), [*items("cheap", 1), *items("unrecorded", 1)]
     assert (
-        gate.taken_from_readme([*left, *dear], {"tests/stores/dear::test": 0.5, "cheap::test": 0.4}) == dear
+        gate.taken_from_readme([*left, *dear], {"tests/ftruntime/stores/dear::test": 0.5, "cheap::test": 0.4})
+        == dear
     )
 
 

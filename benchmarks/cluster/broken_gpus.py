@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.pages import write_measured
-from tests.driver.hangs import Hang, run
+from tests.ftruntime.launch.hangs import Hang, run
 
 from .hangs import HANGS
 

@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from benchmarks.pages import machine
-from emulator.workers.ports import free_port
+from emulator.virtual.workers.ports import free_port
 from ftruntime.launch.nodes.host_records import HostRecords
 from tests.conformance.compared_jobs import lighthouse
 from tests.processes import FTHSDP, Processes

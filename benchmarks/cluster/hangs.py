@@ -2,8 +2,9 @@
 
     python -m benchmarks.cluster.hangs [--write] [--nccl] [--at-once N] [LAYOUT ...]
 
-Each layout is one job of four nodes on loopback, with one hang in each life (``tests/driver/hangs.py``).
-``--nccl`` needs the environment of ``.ci/cuda``, and runs on the stand-in driver of ``tests/cuda``.
+Each layout is one job of four nodes on loopback, with one hang in each life
+(``tests/ftruntime/launch/hangs.py``). ``--nccl`` needs the environment of ``.ci/cuda``, and runs on the
+stand-in driver of ``tests/cuda``.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks.pages import write_measured
-from tests.driver.hangs import Hang, run
+from tests.ftruntime.launch.hangs import Hang, run
 
 HANGS = {
     "fsdp": ["loader:1", "forward:3", "backward:2", "skip:1", "lock:0", "gil:2", "sigstop:0", "forward:all"],

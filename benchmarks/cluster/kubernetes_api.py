@@ -21,10 +21,10 @@ from typing import Any, Final
 
 import yaml
 
-from tests.driver.launched import Launched
-from tests.driver.namespace import namespace
-from tests.driver.schedulers import EXAMPLES, manifests
-from tests.stores.etcd import Etcd
+from tests.ftruntime.driver.launched import Launched
+from tests.ftruntime.driver.namespace import namespace
+from tests.ftruntime.launch.schedulers import EXAMPLES, manifests
+from tests.ftruntime.stores.etcd import Etcd
 
 LAUNCHER: Final = "fthsdp-launcher-0"
 

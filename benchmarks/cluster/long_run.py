@@ -16,8 +16,8 @@ from pathlib import Path
 
 import psutil
 
-from emulator.workers.ports import free_port
-from tests.driver.launched import SCRIPT, Launched
+from emulator.virtual.workers.ports import free_port
+from tests.ftruntime.driver.launched import SCRIPT, Launched
 
 MARGIN = 1.1
 STORE_MB = 68  # its log is compacted at 64 MiB, so it has this bound and no trend

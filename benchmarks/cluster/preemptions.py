@@ -13,12 +13,12 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
-from emulator.workers.ports import free_port
+from emulator.virtual.workers.ports import free_port
 from ftruntime.checkpoints.object_path import location
 from ftruntime.launch.run_status import RunStatus
-from tests.checkpoints.s3 import BUCKET, S3Server
+from tests.ftruntime.checkpoints.s3 import BUCKET, S3Server
+from tests.ftruntime.stores.served import TOKEN
 from tests.processes import Processes
-from tests.stores.served import TOKEN
 
 PLACE = f"s3://{BUCKET}/job"
 SCRIPT = """

@@ -20,11 +20,12 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from emulator.rehearsal.hosts import SUFFIX
+from emulator.dry_run.hosts import SUFFIX
 from ftruntime.stores.query import CONNECT, kept_token
-from tests.driver.launched import SCRIPT, Launched
-from tests.driver.namespace import namespace
-from tests.driver.schedulers import (
+from tests.emulator.dry_run.dry_run_hosts import host_of, recovery
+from tests.ftruntime.driver.launched import SCRIPT, Launched
+from tests.ftruntime.driver.namespace import namespace
+from tests.ftruntime.launch.schedulers import (
     EXAMPLES,
     NODES,
     Host,
@@ -34,7 +35,6 @@ from tests.driver.schedulers import (
     shrunk,
     start_pods,
 )
-from tests.gpu.rehearsed_hosts import host_of, recovery
 
 SLURM_CONF = """ClusterName=test
 SlurmctldHost=host0

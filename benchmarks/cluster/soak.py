@@ -24,9 +24,9 @@ from pathlib import Path
 
 from ftruntime.stores.query import Unreachable
 from ftruntime.wire import Endpoint
-from tests.driver.launched import SCRIPT, Launched
+from tests.ftruntime.driver.launched import SCRIPT, Launched
+from tests.ftruntime.stores.etcd import Etcd
 from tests.processes import FTHSDP
-from tests.stores.etcd import Etcd
 
 REPLICAS, RANKS, SPARES = 3, 2, 1
 STEP_S, HANG_S = 0.5, 40

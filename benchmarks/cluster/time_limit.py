@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 
 from ftruntime.launch.run_status import RunStatus
-from tests.driver.namespace import namespace
-from tests.driver.schedulers import EXAMPLES, shrunk
+from tests.ftruntime.driver.namespace import namespace
+from tests.ftruntime.launch.schedulers import EXAMPLES, shrunk
 from tests.processes import ROOT, Processes
 
-SCRIPT = ROOT / "tests/observe/ending_script.py"
+SCRIPT = ROOT / "tests/ftruntime/observe/ending_script.py"
 # A requeued job waits for cred_expire. A job that asks for no memory gets too little for two steps.
 SLURM_CONF = """ClusterName=test
 SlurmctldHost={host}(127.0.0.1)

@@ -21,10 +21,10 @@ from typing import Any
 
 from benchmarks.cluster.schedulers import start_slurm
 from benchmarks.pages import machine, markdown, write_measured
-from tests.driver.launched import Launched
-from tests.driver.namespace import namespace
-from tests.driver.schedulers import Host, made_hosts
-from tests.train.alone import SCRIPT, Site, through_faults, torchrun, torchrun_on
+from tests.ftruntime.driver.launched import Launched
+from tests.ftruntime.driver.namespace import namespace
+from tests.ftruntime.launch.schedulers import Host, made_hosts
+from tests.ftruntime.train.alone import SCRIPT, Site, through_faults, torchrun, torchrun_on
 
 LOOPS = ("trainer", "plain")
 BATCH = f"""#!/bin/sh

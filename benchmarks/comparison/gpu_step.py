@@ -24,7 +24,7 @@ from statistics import median, quantiles
 from benchmarks.pages import machine, markdown, write_measured
 from ftruntime.train.configure import COMPARE_EVERY
 from tests.cuda.stand_in import build
-from tests.forked_jobs import Forked, run_job
+from tests.ftruntime.forked_jobs import Forked, run_job
 from tests.processes import free_port
 
 from .gpu_step_rank import MEMORY_BPS, WARM_STEPS, Cost, Row, Training, comparison_cost, run_rank

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from benchmarks.comparison.real_bytes_run import RANK, Row, Run, running
 from benchmarks.pages import seconds_text
-from tests.checkpoints import s3
-from tests.gpu.users_files import written
+from tests.emulator.dry_run.users_files import written
+from tests.ftruntime.checkpoints import s3
 
 HEADINGS = ["MB/s", "event", "system", "time", "ratio to `dcp.load`", "states read", "states uploaded"]
 PAUSE_HEADINGS = ["system", "copies in a pause", "copies in a save", "the pause on a mock GPU"]

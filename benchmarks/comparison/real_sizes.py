@@ -28,7 +28,7 @@ from benchmarks.comparison import cases
 from benchmarks.comparison.launched_job import Launched, one_return
 from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured
 from tests.conformance.compared_jobs import ENVIRONMENT, Lost, Ours, Shape, TorchFT
-from tests.protocol.healthy_job import HealthyJob
+from tests.ftruntime.protocol.healthy_job import HealthyJob
 
 HERE = Path(__file__).resolve().parent
 RANK = HERE / "real_sizes_rank.py"

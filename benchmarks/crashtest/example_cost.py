@@ -16,11 +16,11 @@ import time
 from pathlib import Path
 from statistics import fmean
 
+from conformance.crashtest._schedules import ScheduledTest, command_for
+from conformance.crashtest.job import CrashTestJob
+from conformance.crashtest.servers import Servers
 from faultinject import JobShape
 from faultinject.vocabulary import Crash, JobKilled
-from fthsdp.crashtest._schedules import ScheduledTest, command_for
-from fthsdp.crashtest.job import CrashTestJob
-from fthsdp.crashtest.servers import Servers
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples/property_test"
 POINT = "compute.launch"

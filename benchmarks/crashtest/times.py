@@ -49,7 +49,7 @@ JOBS = {
 
 def write_inputs(folder: Path) -> None:
     draw = random.Random(0)
-    shutil.copy(ROOT / "tests/crashtest/scripts/plain.py", folder)
+    shutil.copy(ROOT / "tests/conformance/crashtest/scripts/plain.py", folder)
     (folder / "text.txt").write_text("".join(draw.choices("abcdefgh", k=44)))
     (raw := folder / "MNIST/raw").mkdir(parents=True)
     for split in ("train", "t10k"):

@@ -11,11 +11,11 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from conformance.checker import Checker
-from emulator.config.settings import RunSettings
-from emulator.emulation import Emulation
-from emulator.results.lost_time import Timeline
+from emulator.virtual.config.settings import RunSettings
+from emulator.virtual.emulation import Emulation
+from emulator.virtual.results.lost_time import Timeline
 from faultinject import AnyFault, Schedule
+from faultinject.checker import Checker
 from faultinject.vocabulary import CorruptGradient, Crash, Phase, Slow
 
 JOB = {"replicas": 12, "ranks_per_replica": 2, "samples_per_step": 32, "bucket_mib": 8, "fold": True}

@@ -15,15 +15,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from emulator.results.run_folder import RunDir
-from emulator.runs.progress import Progress
-from emulator.runs.run import run
+from emulator.forecast.capacity import spares_needed
+from emulator.forecast.emulated import RANKS, moved
+from emulator.forecast.gpu_loss import RATES, Model, Policy, at_rate, estimate, failures_until, policies
+from emulator.forecast.job import PlannedJob, changed
+from emulator.forecast.job_file import read_job
+from emulator.virtual.results.run_folder import RunDir
+from emulator.virtual.runs.progress import Progress
+from emulator.virtual.runs.run import run
 from faultinject.spares import Interruption
-from fthsdp.validate.capacity import spares_needed
-from fthsdp.validate.emulated import RANKS, moved
-from fthsdp.validate.gpu_loss import RATES, Model, Policy, at_rate, estimate, failures_until, policies
-from fthsdp.validate.job import PlannedJob, changed
-from fthsdp.validate.job_file import read_job
 from ftruntime.protocol.errors import ConfigError
 
 PAPER = Path(__file__).parents[2] / "examples/jobs/paper-98k.yaml"

@@ -15,14 +15,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.pages import markdown, write_measured
-from fthsdp.validate._failure_kinds import struck_jobs
-from fthsdp.validate.answer import _kind_results, _KindResult
-from fthsdp.validate.emulated import away_seconds, mtbf_seconds
-from fthsdp.validate.job import GIB, PlannedJob, changed
-from fthsdp.validate.job_file import read_job
-from fthsdp.validate.record import duration_text
-from fthsdp.validate.seed import run_seed
-from fthsdp.validate.sizes import exposed_seconds, ftar_seconds, gpu_bytes, initial_weights_seconds, sizes
+from emulator.forecast._failure_kinds import struck_jobs
+from emulator.forecast.answer import _kind_results, _KindResult
+from emulator.forecast.emulated import away_seconds, mtbf_seconds
+from emulator.forecast.job import GIB, PlannedJob, changed
+from emulator.forecast.job_file import read_job
+from emulator.forecast.record import duration_text
+from emulator.forecast.seed import run_seed
+from emulator.forecast.sizes import exposed_seconds, ftar_seconds, gpu_bytes, initial_weights_seconds, sizes
 
 ROOT = Path(__file__).resolve().parents[2]
 GPU_STEP, REAL_BYTES = "benchmarks/comparison/gpu_step.md", "benchmarks/comparison/real_bytes.md"

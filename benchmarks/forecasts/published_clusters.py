@@ -18,13 +18,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from fthsdp.pool import LOCAL
-from fthsdp.validate.capacity import capacity
-from fthsdp.validate.compare import synchronous_of
-from fthsdp.validate.emulated import mtbf_seconds
-from fthsdp.validate.job import PlannedJob
-from fthsdp.validate.job_file import read_job
-from fthsdp.validate.validate import emulated, tasks_of
+from emulator.forecast.capacity import capacity
+from emulator.forecast.compare import synchronous_of
+from emulator.forecast.emulated import mtbf_seconds
+from emulator.forecast.job import PlannedJob
+from emulator.forecast.job_file import read_job
+from emulator.forecast.validate import emulated, tasks_of
+from emulator.virtual.pool import LOCAL
 
 JOBS = Path(__file__).parents[2] / "examples/jobs"
 

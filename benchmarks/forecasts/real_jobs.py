@@ -20,8 +20,8 @@ from pathlib import Path
 
 import psutil
 
-from emulator.results.lost_time import Timeline
-from fthsdp.validate.real_run import measure_log, run_entries
+from emulator.forecast.real_run import measure_log, run_entries
+from emulator.virtual.results.lost_time import Timeline
 from tests.processes import FTHSDP, Processes, free_port_pair
 
 REPLICAS = 3

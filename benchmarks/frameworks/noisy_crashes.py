@@ -18,14 +18,14 @@ from typing import Any
 import torch
 
 from benchmarks.frameworks.crashes import CASES
-from conformance._campaign.noise import NoisyKernels
+from conformance.crashtest.faults import read_case
+from conformance.crashtest.job import CrashTestJob
+from conformance.crashtest.judge import Verdict
+from conformance.crashtest.run import Run
+from conformance.crashtest.servers import Servers
+from conformance.crashtest.session import CrashTest
+from conformance.whole_jobs.noise import NoisyKernels
 from fthsdp import Job
-from fthsdp.crashtest.faults import read_case
-from fthsdp.crashtest.job import CrashTestJob
-from fthsdp.crashtest.judge import Verdict
-from fthsdp.crashtest.run import Run
-from fthsdp.crashtest.servers import Servers
-from fthsdp.crashtest.session import CrashTest
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -82,7 +82,9 @@ def make_bodies_noisy() -> None:
 
 class WithoutRefusals(CrashTest):
     def judge_run(self, run: Run) -> Verdict:
-        from fthsdp.crashtest._trial import false_refusals  # a rank would import faultinject a second time
+        from conformance.crashtest._trial import (
+            false_refusals,
+        )  # a rank would import faultinject a second time
 
         verdict = super().judge_run(run)
         verdict.findings += false_refusals(run)

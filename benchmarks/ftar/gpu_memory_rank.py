@@ -13,12 +13,12 @@ import torch
 import torch._dynamo  # here, so that the launcher imports it once for all starts
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
+from emulator.dry_run.mock_ftar import MockPlatform
 from emulator.gpu import install
-from emulator.rehearsal.mock_ftar import MockPlatform
 from fthsdp import Trainer, replica_mesh
 from ftruntime.ftar import backends
 from ftruntime.ftar.library.collective import Collective
-from tests.gpu.activations import Layer
+from tests.emulator.gpu.activations import Layer
 
 WIDTH = 512
 LAYERS = 32

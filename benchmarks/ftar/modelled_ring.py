@@ -13,15 +13,15 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.pages import markdown, write_measured
-from emulator.timing.ring import bucket_seconds
-from fthsdp.validate.sizes import hidden_seconds
+from emulator.forecast.sizes import hidden_seconds
+from emulator.gpu.timing.ring import bucket_seconds
 from ftruntime.ftar.device import flags
 from ftruntime.ftar.device.engine import TILE_BYTES, operations
 from ftruntime.ftar.native import loop
-from ftruntime.native import build_library
 from ftruntime.protocol.config import Ftar
 from ftruntime.protocol.geometry import Geometry, geometry
 from ftruntime.rank_memory import most_chunk_bytes
+from ftruntime.system.native import build_library
 
 GRADIENT_BYTES = 4 * 10**9  # of a rank: 8B parameters on 8 GPUs
 JOBS = ((4, 109 * 10**6), (4, 25 << 20), (12, 109 * 10**6))  # replicas, and the bytes of a bucket

@@ -31,7 +31,6 @@ from benchmarks.ftar.ranks import MODULES, engine_on, on_nixl
 from ftruntime.driver.handlers.chunks import Chunks
 from ftruntime.driver.peers.links import Links
 from ftruntime.driver.ring_bytes import RingBytes, adder
-from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.config import Ftar, JobConfig
@@ -40,6 +39,7 @@ from ftruntime.protocol.ids import Address, MemberId
 from ftruntime.protocol.ring import Ring
 from ftruntime.seams import Summing
 from ftruntime.stores import RankEndpoint
+from ftruntime.system.memory import Bytes, Pool
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
 
 

@@ -229,7 +229,7 @@ DATA = {
 
 def rehearse(arguments: Sequence[str], folder: Path, log: Path, variables: Mapping[str, str]) -> int:
     """Run ``fthsdp run`` in ``folder``, and return its exit status. A fork saves the import of torch."""
-    for module in ("emulator.gpu.installation", "emulator.rehearsal.launch", "fthsdp.commands.run"):
+    for module in ("emulator.gpu.installation", "emulator.dry_run.launch", "fthsdp.commands.run"):
         import_module(module)
 
     def command() -> None:

@@ -1,4 +1,4 @@
-"""Fits the coefficients in ``emulator/timing/costs.json``.
+"""Fits the coefficients in ``emulator/gpu/timing/costs.json``.
 
     pip download --no-deps aiconfigurator-core==0.12.0
     python -m benchmarks.rehearsal.fit_costs aiconfigurator_core-0.12.0-*.whl
@@ -25,8 +25,8 @@ from msgspec.structs import replace
 
 from benchmarks.rehearsal.published import predicted_seconds, read_runs
 from emulator.gpu.models import MODELS
-from emulator.timing.costs import FILE, CostFile, Costs, Rate
-from emulator.timing.work import FAMILY_OF, Work, attention, product
+from emulator.gpu.timing.costs import FILE, CostFile, Costs, Rate
+from emulator.gpu.timing.work import FAMILY_OF, Work, attention, product
 
 SOURCES = [
     "Products, forward attention and NCCL on one host are fitted to the operator timings of NVIDIA's "

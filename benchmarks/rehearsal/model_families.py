@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 
 import torch
 
+from emulator.dry_run.hugging_face import adapt_hugging_face
 from emulator.gpu import install
 from emulator.gpu.machine import Machine
 from emulator.gpu.models import GIB
 from emulator.gpu.own_errors import own_error
-from emulator.rehearsal.hugging_face import adapt_hugging_face
 
 PAGE = Path(__file__).with_suffix(".md")
 FAMILY_S = 900  # only against a hang: the slowest families take minutes on a busy machine

@@ -17,10 +17,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from benchmarks.pages import write_measured
-from emulator.rehearsal.step_time import FILE
-from emulator.timing.costs import costs_of
-from emulator.timing.prediction import typical_steps
-from emulator.timing.recording import read_recordings
+from emulator.dry_run.step_time import FILE
+from emulator.gpu.timing.costs import costs_of
+from emulator.gpu.timing.prediction import typical_steps
+from emulator.gpu.timing.recording import read_recordings
 
 HERE = Path(__file__).parent
 COSTS = costs_of("h100")

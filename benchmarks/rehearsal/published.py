@@ -25,11 +25,11 @@ from statistics import fmean
 import msgspec
 
 from benchmarks.rehearsal.checkouts import check_out, rehearse
+from emulator.dry_run import step_time, summary
 from emulator.gpu.models import GIB, MODELS
-from emulator.rehearsal import step_time, summary
-from emulator.timing.costs import Costs, costs_of
-from emulator.timing.prediction import predict, step_seconds
-from emulator.timing.recording import Recording, read_recordings
+from emulator.gpu.timing.costs import Costs, costs_of
+from emulator.gpu.timing.prediction import predict, step_seconds
+from emulator.gpu.timing.recording import Recording, read_recordings
 
 HERE = Path(__file__).resolve().parent
 TRACED = HERE / "traced"

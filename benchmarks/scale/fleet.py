@@ -27,12 +27,12 @@ from typing import Final
 import psutil
 
 from benchmarks.pages import markdown
-from ftruntime.heartbeat import Condition, Vitals
+from ftruntime.health.heartbeat import Condition, Vitals
+from ftruntime.health.step_count import StepCount
 from ftruntime.launch.hosts import Assignment, RankExit
 from ftruntime.launch.nodes import node_messages as m
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.launch.ranks.processes import raise_file_limit
-from ftruntime.step_count import StepCount
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, connection, decoder
 
 RANKS_A_NODE: Final = 8

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.pages import markdown, write_measured
-from emulator.rehearsal._load_bounds import MEASURES, WHEN
+from emulator.dry_run._load_bounds import MEASURES, WHEN
 
 SHOWN = ("store_connections", "store_requests", "store_bytes", "rank_messages", "rank_descriptors", "files")
 Loads = dict[int, dict[str, Any]]  # the figures of a summary, by the job's ranks

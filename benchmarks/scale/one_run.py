@@ -24,7 +24,7 @@ from typing import NamedTuple
 import psutil
 
 from benchmarks.pages import write_measured
-from emulator.rehearsal.faults import SCHEDULE
+from emulator.dry_run.faults import SCHEDULE
 
 SCRIPT = Path(__file__).parents[2] / "examples/at_scale.py"
 SAMPLE_S = 3.0
@@ -144,9 +144,9 @@ def on_hosts(options: argparse.Namespace) -> str:
     """Run an example of examples/cluster with two drawn faults, and return the verdict. One node is a
     spare. Under Slurm, a large job has three nodes on each host. The summary goes to summary.json."""
     from benchmarks.cluster.schedulers import start_ray, start_slurm
-    from tests.driver.launched import Launched
-    from tests.driver.namespace import namespace
-    from tests.driver.schedulers import EXAMPLES, made_hosts, shrunk
+    from tests.ftruntime.driver.launched import Launched
+    from tests.ftruntime.driver.namespace import namespace
+    from tests.ftruntime.launch.schedulers import EXAMPLES, made_hosts, shrunk
 
     (ranks,) = options.ranks or (2048,)
     folder = options.out

@@ -21,8 +21,8 @@ from pathlib import Path
 from benchmarks.pages import write_measured
 from benchmarks.scale import store_start
 from ftruntime.protocol.errors import ConfigError
-from tests.gpu.rehearsed_hosts import rehearse
-from tests.train.rank_costs import HELD, PHASES, USED, Costs, costs, run
+from tests.emulator.dry_run.dry_run_hosts import rehearse
+from tests.ftruntime.train.rank_costs import HELD, PHASES, USED, Costs, costs, run
 
 PARTS = ("counts", "store", "rehearsal")
 SIZES = [16, 64, 256]

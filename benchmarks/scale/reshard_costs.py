@@ -26,7 +26,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from ftruntime.checkpoints.catalogue import LAYOUT, METADATA, Format
-from ftruntime.memory import Bytes
+from ftruntime.system.memory import Bytes
 from ftruntime.train.checkpoints.dcp_storage import write_sums
 from ftruntime.train.checkpoints.indexes import write_alone
 from ftruntime.train.checkpoints.restore import read_state

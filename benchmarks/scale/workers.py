@@ -24,10 +24,10 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
-from emulator.config.settings import RunSettings
-from emulator.emulation import Emulation
-from emulator.workers.crew import crew
-from emulator.workers.windows import Windows
+from emulator.virtual.config.settings import RunSettings
+from emulator.virtual.emulation import Emulation
+from emulator.virtual.workers.crew import crew
+from emulator.virtual.workers.windows import Windows
 from faultinject import Schedule, loads
 from ftruntime.log.eventlog import EventLog
 

@@ -18,10 +18,10 @@ from pathlib import Path
 import coverage
 
 from benchmarks.pages import write_measured
-from conformance.simulator.client import Simulator
-from conformance.simulator.costs import restart_s
-from conformance.simulator.draw import numbered
-from conformance.simulator.history import History, Script
+from emulator.simulator.client import Simulator
+from emulator.simulator.costs import restart_s
+from emulator.simulator.draw import numbered
+from emulator.simulator.history import History, Script
 from tests.tools.mutants.table import ROOT, Mutant, bent_sources, mutants
 
 from .simulator_coverage import FOLDERS

@@ -23,6 +23,6 @@ def recording(file: str) -> Iterator[None]:
 
 
 if __name__ == "__main__":
-    from conformance.simulator.server import serve
+    from emulator.simulator.server import serve
 
     serve(sys.argv[2], partial(recording, sys.argv[1]))

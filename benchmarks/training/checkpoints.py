@@ -2,8 +2,8 @@
 
     python -m benchmarks.training.checkpoints [--gbytes 0.5 5] [--repeats 2] [--disk-only] [--write]
 
-It needs s3fs, SeaweedFS (tests/checkpoints/s3.py), memory of four times the largest size, and as much
-disk space. ``--write`` puts the table into checkpoints.md.
+It needs s3fs, SeaweedFS (tests/ftruntime/checkpoints/s3.py), memory of four times the largest size, and as
+much disk space. ``--write`` puts the table into checkpoints.md.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.checkpoints.restore import copy_of
 from ftruntime.train.checkpoints.state_dicts import Names, nested
 from ftruntime.train.state.trainee import TorchTrainee
-from tests.checkpoints.s3 import BUCKET, S3Server
+from tests.ftruntime.checkpoints.s3 import BUCKET, S3Server
 
 LAYERS = 8  # of 12 parameters each
 HEADER = (

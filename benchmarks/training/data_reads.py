@@ -9,7 +9,7 @@ import argparse
 import tempfile
 from pathlib import Path
 
-from tests.data.counted_reads import measure
+from tests.ftruntime.train.feeds.counted_reads import measure
 
 
 def main() -> None:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from benchmarks.pages import write_measured
 from tests.conformance.compared_jobs import lighthouse
-from tests.train.differences import DIFFERENCES, Difference, Job, variables, write_files
+from tests.ftruntime.train.differences import DIFFERENCES, Difference, Job, variables, write_files
 
 REMEDY = re.compile(r"[;:] undo|; it is to be|; if replicas|\. To train|; with a ramp")
 

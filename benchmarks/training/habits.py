@@ -37,7 +37,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from benchmarks.pages import write_measured
 from fthsdp import Trainer, replica_mesh
-from tests.forked_jobs import run_job
+from tests.ftruntime.forked_jobs import run_job
 
 KILLED_AT = 12
 LATE = 6  # the step at which late habits begin

@@ -27,8 +27,8 @@ from torch.distributed.tensor import DTensor
 
 from ftruntime.checkpoints import newest
 from ftruntime.train import Trainer, job_size, replica_mesh
-from tests.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
-from tests.train.layout_model import LENGTH, VOCABULARY, Model, loss_of, parallelize
+from tests.ftruntime.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
+from tests.ftruntime.train.layout_model import LENGTH, VOCABULARY, Model, loss_of, parallelize
 
 PAIRS = [",".join(pair) for pair in itertools.combinations(("pp", "fsdp", "cp", "ep", "tp"), 2)]
 SAMPLES, MAX_NORM, TOLERANCE = 8, 0.6, 1e-5

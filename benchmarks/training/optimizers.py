@@ -36,7 +36,7 @@ from torch.utils.data import DataLoader
 from fthsdp import ConfigError, Trainer
 from ftruntime.launch.job import LaunchedJob, Options
 from ftruntime.train.state.trainee import TorchTrainee
-from tests.forked_jobs import Forked
+from tests.ftruntime.forked_jobs import Forked
 
 BATCH = 4
 WIDTH = 64  # 8-bit optimizers quantise tensors from 4,096 elements on

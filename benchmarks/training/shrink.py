@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from examples.shrink import transformer
-from tests.train.shrink_jobs import (
+from tests.ftruntime.train.shrink_jobs import (
     Case,
     checked,
     commits,

@@ -21,8 +21,8 @@ import psutil
 
 from benchmarks.training.shrink import MESHES, TOLERANCE
 from ftruntime.checkpoints import manifest, newest
+from tests.ftruntime.train import shrink_jobs as jobs
 from tests.processes import Processes, free_port
-from tests.train import shrink_jobs as jobs
 
 WAIT_S = 400.0
 

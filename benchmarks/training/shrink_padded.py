@@ -11,8 +11,8 @@ import argparse
 import tempfile
 from pathlib import Path
 
-from tests.train import shrink_jobs as jobs
-from tests.train.padded_model import Model, as_model
+from tests.ftruntime.train import shrink_jobs as jobs
+from tests.ftruntime.train.padded_model import Model, as_model
 
 
 def main() -> None:

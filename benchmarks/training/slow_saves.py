@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.pages import markdown, write_measured
-from ftruntime.limits import NOTICE_S
+from ftruntime.health.limits import NOTICE_S
 from tests.processes import Processes
 
 SCRIPT = Path(__file__).with_name("slow_saves_job.py").resolve()

@@ -24,7 +24,7 @@ from torch.distributed.fsdp import FSDPModule
 
 from benchmarks.frameworks.exports import exported_weights
 from fthsdp.titan import FaultTolerantTrainer
-from tests.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
+from tests.ftruntime.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
 
 if FaultTolerantTrainer.__module__.endswith("titan_0_4"):
     from benchmarks.training.titan_recipes import BaseLogger, case_config

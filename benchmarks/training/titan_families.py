@@ -35,7 +35,7 @@ from torchtitan.config.parallelism import ParallelismConfig
 from benchmarks.frameworks.exports import exported_weights
 from benchmarks.training import titan_flux
 from benchmarks.training.titan import Curve, rank_main, stock_main
-from tests.forked_jobs import run_job
+from tests.ftruntime.forked_jobs import run_job
 
 # The module, the recipe, and how many of its layers are kept (0: all).
 RECIPES = {

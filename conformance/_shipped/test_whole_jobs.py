@@ -8,12 +8,12 @@ from typing import Any, ClassVar, Final
 import pytest
 from msgspec.structs import replace
 
-from conformance._campaign.jobs import JOBS
-from conformance._campaign.recipe import Recipe
 from conformance._shipped import machine
 from conformance.scale import ScaleConformance
 from conformance.simulator.suite import SimulatorConformance
 from conformance.suite import Conformance
+from conformance.whole_jobs.jobs import JOBS
+from conformance.whole_jobs.recipe import Recipe
 from faultinject import JobShape
 
 SCRIPT: Final = Path(__file__).with_name("train.py")

@@ -1,1 +1,5 @@
-"""Runs the shipped runtime under a virtual operating system, through drawn faults (simulator/README.md)."""
+"""The suite that runs the shipped runtime in the simulator."""
+
+from .suite import SimulatorConformance
+
+__all__ = ["SimulatorConformance"]

@@ -19,11 +19,10 @@ from hypothesis import strategies as st
 from conformance.broken import Broken
 from conformance.examples import example_settings
 from conformance.suite import Conformance
-
-from .client import Simulator
-from .draw import numbered
-from .history import History, dumps
-from .reduce import reduced, write_failure
+from emulator.simulator.client import Simulator
+from emulator.simulator.draw import numbered
+from emulator.simulator.history import History, dumps
+from emulator.simulator.reduce import reduced, write_failure
 
 
 def histories(seed: int) -> st.SearchStrategy[History]:

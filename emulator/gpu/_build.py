@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.compat.torch_version import torch_version
-from ftruntime.native import build_library, needs_compiling
+from ftruntime.system.native import build_library, needs_compiling
 
 SOURCE: Final = Path(__file__).with_name("backend.cpp")
 

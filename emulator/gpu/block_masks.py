@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..timing.work import TILE
 from .machine import INTEGER_FACTOR, Machine, PlainTorch, host_view
+from .timing.work import TILE
 
 
 def visited_share(machine: Machine, indices: Tensor, *counts: Tensor | None) -> float | None:

@@ -7,11 +7,11 @@ from functools import lru_cache, partial
 from torch import Tensor
 from torch._C import DisableTorchFunction
 
-from ..timing.work import Work
 from . import placeholders, refusals, witnesses, workloads
 from .layouts import Layout, layout_of
 from .machine import INDEX_TYPES, Access, Machine, Use, host_view, key_guard, shared_view
 from .streams import Action, Stream
+from .timing.work import Work
 
 MAX_PLANS = 1 << 14
 _KEY_GUARD = key_guard()

@@ -12,10 +12,10 @@ import torch
 import torch._dynamo.device_interface
 from torch.distributed.utils import _to_kwargs
 
-from ..timing.costs import costs_of
 from .allocator import Allocator, Statistic
 from .machine import Machine, PlainTorch, Unsupported, stream_key
 from .models import MIB, MODELS
+from .timing.costs import costs_of
 
 CUDA = 1  # c10::DeviceType
 CUDA_VERSION, NCCL_VERSION = "13.0", (2, 28, 0)

@@ -14,10 +14,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..timing.work import attention
 from .attention import FLASH_HEAD_SIZE
 from .cuda_module import refused, replace
 from .machine import Machine, PlainTorch
+from .timing.work import attention
 from .triton_kernels import skip_kernel
 from .workloads import HOW_PACKED, attention_flops, attention_kind, unpacked
 

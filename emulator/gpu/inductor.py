@@ -20,7 +20,6 @@ from torch.fx import GraphModule
 
 from ftruntime.compat.traced_sizes import traced_size
 
-from ..timing.work import Work
 from .block_masks import visited_share
 from .calls import leaves
 from .compiled_indices import check_lookups, count_tokens, lookups
@@ -30,6 +29,7 @@ from .flash_kernels import skip_attention
 from .machine import INTEGER_FACTOR, Machine, PlainTorch
 from .origins import in_backward
 from .placeholders import is_inexact
+from .timing.work import Work
 from .triton_kernels import skip_kernel
 from .workloads import distinct_bytes, guessed_product_flops
 

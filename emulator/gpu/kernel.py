@@ -25,8 +25,6 @@ from torch import Tensor
 from torch._C import DisableTorchFunction
 from torch.utils.flop_counter import flop_registry
 
-from ..timing.recording import MAX_DEVICES
-from ..timing.work import Work
 from . import placeholders, refusals, witnesses, workloads
 from .calls import Call, leaves, map_tensors, signature
 from .cpu_kernels import cpu_kernel, meta_kernel
@@ -45,6 +43,8 @@ from .machine import (
 from .origins import Caller
 from .places import program_place
 from .streams import Action, Stream
+from .timing.recording import MAX_DEVICES
+from .timing.work import Work
 
 MAX_SIGNATURES = 2048  # cached for each operator
 TAKES_HOST_TENSORS = re.compile(r"index$|_index_put_impl_|_ctc_loss|_scaled_dot|bernoulli_")

@@ -18,9 +18,6 @@ import msgspec
 import torch
 from torch import Tensor
 
-from ..timing import recording
-from ..timing.recording import MAX_DEVICES
-from ..timing.work import Work
 from .allocator import Allocator, Block
 from .backend import Backend, Handlers
 from .in_flight import InFlight
@@ -30,6 +27,9 @@ from .origins import Caller, in_backward, origin
 from .places import program_place
 from .races import Operation, Race
 from .streams import Action, Clock, Stream, Streams, join
+from .timing import recording
+from .timing.recording import MAX_DEVICES
+from .timing.work import Work
 from .trend import Trend
 from .workloads import distinct_bytes
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from ftruntime.native import build_library
+from ftruntime.system.native import build_library
 
 from .models import MIB, Model, gpu_uuid
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ftruntime.protocol.errors import ConfigError
 
-from ..timing.recording import MAX_DEVICES
+from .timing.recording import MAX_DEVICES
 
 MIB, GIB = 1 << 20, 1 << 30
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"

@@ -20,8 +20,6 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
-from ..timing import recording
-from ..timing import work as timing
 from .collectives import Collective, store
 from .exchange import POINT_TO_POINT, Absent, Exchange, Message, real_ranks
 from .in_flight import InFlight
@@ -29,6 +27,8 @@ from .machine import Machine, PlainTorch, Unsupported, host_view, stream_key
 from .places import program_place
 from .refusals import check_for_nccl
 from .streams import Action
+from .timing import recording
+from .timing import work as timing
 
 Tensors: TypeAlias = list[Tensor]
 Finish: TypeAlias = Callable[[timedelta | None], object]  # gets the timeout of a wait

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 import numpy as np
 
-from ..timing.recording import stream_name
 from .layouts import Layout
 from .streams import Clock, Stream, Streams
+from .timing.recording import stream_name
 
 MAX_REGIONS = 4096  # remembered for each allocation and stream
 MAX_OVERLAP_WORK: Any = 100_000  # numpy's stubs allow only 0 and -1

@@ -13,12 +13,12 @@ from torch._subclasses import FakeTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from .. import _heap
-from ..timing.recording import LAUNCH
-from ..timing.work import Work
+from . import heap
 from .calls import leaves
 from .machine import Machine, PlainTorch
 from .origins import in_backward
+from .timing.recording import LAUNCH
+from .timing.work import Work
 
 
 def watch_optimizers(machine: Machine) -> None:
@@ -59,7 +59,7 @@ def _name_weights(machine: Machine, frozen_only: bool) -> None:
     found on the heap."""
     with PlainTorch():
         # ``isinstance`` would wake up lazy proxies of other libraries.
-        for weight in [each for each in _heap.get_objects() if issubclass(type(each), Tensor)]:
+        for weight in [each for each in heap.get_objects() if issubclass(type(each), Tensor)]:
             if isinstance(weight, torch.nn.Parameter) and not (frozen_only and weight.requires_grad):
                 for part in _local_parts(weight):
                     if part.is_cuda:

@@ -12,11 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..timing.work import Work
 from . import placeholders
 from .calls import leaves, map_tensors
 from .cuda_module import replace
 from .machine import Access, Machine, PlainTorch, host_view, mark_invented
+from .timing.work import Work
 from .triton_products import has_descriptor, launch_flops
 from .workloads import distinct_bytes
 

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..timing.work import PRODUCT_KINDS, Work, attention, product
 from .models import Model
+from .timing.work import PRODUCT_KINDS, Work, attention, product
 
 PRODUCTS = re.compile(r"(add|b|b?addb|_scaled_|_int_)?mm(_v2|_)?$|_addmm_activation")
 GROUPED_PRODUCTS = re.compile(r"_(scaled_)?grouped_mm")

@@ -1,6 +1,6 @@
 """Draws random jobs with faults for fuzzing, says which must be survived, and shrinks those that fail.
 
-Nothing here runs a case; ``fthsdp.selftest.fuzz`` does.
+Nothing here runs a case; ``emulator.fuzz`` does.
 """
 
 from .case import Case, draw_case

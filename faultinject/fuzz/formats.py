@@ -1,4 +1,5 @@
-"""Version numbers of the fuzzer's file formats. The first release wrote none (``ftruntime/formats.py``)."""
+"""Version numbers of the fuzzer's file formats. The first release wrote none
+(``ftruntime/system/formats.py``)."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from ftruntime.formats import refusal
+from ftruntime.system.formats import refusal
 from ftruntime.train import ConfigError
 
 FORMAT: Final = 1

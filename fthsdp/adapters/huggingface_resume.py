@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from ftruntime.checkpoints.earlier_notes import earlier_saves
-from ftruntime.formats import refusal
 from ftruntime.resume.alone import Export
+from ftruntime.system.formats import refusal
 from ftruntime.train import ConfigError, Trainer, final_refusals
 from ftruntime.train.checkpoints.stored_values import values_for
 from ftruntime.train.membership.restarts import Request

@@ -1,1 +1,1 @@
-"""One file for each command of ``fthsdp``. Those that test fthsdp itself are in ``fthsdp.selftest``."""
+"""One file for each command of ``fthsdp``."""

@@ -9,11 +9,11 @@ from pathlib import Path
 import click
 import msgspec
 
-from conformance.journals.verdict import CONVERGENCE, judge, limit_convergence
-from emulator.rehearsal import summary
-from ftruntime.command_line import OK, WRONG, UserError
-from ftruntime.files import read_bounded
-from ftruntime.formats import refusal_of_json
+from emulator.dry_run import summary
+from faultinject.journals.verdict import CONVERGENCE, judge, limit_convergence
+from ftruntime.system.command_line import OK, WRONG, UserError
+from ftruntime.system.files import read_bounded
+from ftruntime.system.formats import refusal_of_json
 
 
 @click.command("check")

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from conformance.results import differences, load
-from ftruntime.command_line import OK, WRONG, UserError
+from ftruntime.system.command_line import OK, WRONG, UserError
 
 REPORT = click.Path(path_type=Path)
 

@@ -8,17 +8,16 @@ from typing import Any, Final
 
 import click
 
+from conformance.crashtest.faults import check_kinds, read_case
+from conformance.crashtest.job import PATIENCE_S, STEPS, CrashTestJob, words
+from conformance.crashtest.report import Report
+from conformance.crashtest.report_files import as_json, as_junit
+from conformance.crashtest.servers import Servers
+from conformance.crashtest.session import CASES, CrashTest, NotTested
 from emulator.gpu.models import parse_gpus
 from faultinject import ScheduleError
-from ftruntime.command_line import OK, WRONG, Amount, UserError
 from ftruntime.protocol.errors import ConfigError
-
-from ..crashtest.faults import check_kinds, read_case
-from ..crashtest.job import PATIENCE_S, STEPS, CrashTestJob, words
-from ..crashtest.report import Report
-from ..crashtest.report_files import as_json, as_junit
-from ..crashtest.servers import Servers
-from ..crashtest.session import CASES, CrashTest, NotTested
+from ftruntime.system.command_line import OK, WRONG, Amount, UserError
 
 NOTHING_TESTED: Final = 3
 REPORT_FILES: Final = {"json": as_json, "junit": as_junit}

@@ -22,10 +22,10 @@ from msgspec.structs import replace
 
 from fthsdp.cli import to_write
 from ftruntime.checkpoints.object_path import location
-from ftruntime.command_line import UserError
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.command_line import UserError
 from ftruntime.wire import Endpoint, checked_token, local_address
 from ftruntime.wire.ends import family
 from ftruntime.wire.interface import resolve

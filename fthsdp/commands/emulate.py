@@ -11,11 +11,11 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
 import click
 
-from emulator.config.settings import RunSettings
-from emulator.config.settings_file import make_settings
+from emulator.virtual.config.settings import RunSettings
+from emulator.virtual.config.settings_file import make_settings
 from faultinject import ScheduleError
-from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -172,9 +172,9 @@ def emulate(
 
 
 def _run(settings: RunSettings, run_dir: Path | None, serve: str | None, as_json: bool, quiet: bool) -> int:
-    from emulator.results.open_files import too_few
-    from emulator.results.run_folder import RunDir
-    from emulator.runs.run import RunError, run
+    from emulator.virtual.results.open_files import too_few
+    from emulator.virtual.results.run_folder import RunDir
+    from emulator.virtual.runs.run import RunError, run
 
     faults = settings.load_faults()  # before the folder is emptied: the file may be in it
     folder = RunDir.create(run_dir, settings)
@@ -194,13 +194,13 @@ def _run(settings: RunSettings, run_dir: Path | None, serve: str | None, as_json
 @contextmanager
 def _progress(settings: RunSettings, serve: str | None, quiet: bool) -> Iterator[Any]:
     """Yield the run's progress display. Raises ConfigError if the ``serve`` address cannot be bound."""
-    from emulator.runs.progress import progress
+    from emulator.virtual.runs.progress import progress
 
     if serve is None:
         with progress(settings.steps, quiet) as display:
             yield display
         return
-    from emulator.runs.live import Followed
+    from emulator.virtual.runs.live import Followed
     from ftruntime.observe.serve import LivePage
 
     title = f"{settings.replicas} replicas x {settings.ranks_per_replica:,} ranks"
@@ -237,7 +237,7 @@ def _verdict(outcome: Any, settings: RunSettings) -> str:
 
 
 def _not_tested(outcome: Any) -> str:
-    from conformance.journals.tables import untested
+    from faultinject.verdict_tables import untested
 
     found = outcome.summary
     subjects = untested(found["invariants"], outcome.expected, found.get("guarantees")).values()
@@ -247,7 +247,7 @@ def _not_tested(outcome: Any) -> str:
 def _show(outcome: Any, settings: RunSettings, path: Path) -> None:
     from rich.console import Console
 
-    from emulator.results.summary import show
+    from emulator.virtual.results.summary import show
 
     sys.stderr.flush()
     click.echo(f"{_verdict(outcome, settings)}\n")

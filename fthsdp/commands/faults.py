@@ -13,9 +13,9 @@ import msgspec
 from faultinject import KINDS, POINTS, JobShape, Patterns, Schedule, ScheduleError, draw, dump, dumps
 from faultinject.fuzz import formats
 from faultinject.shape import BUILDINGS
-from ftruntime.command_line import OK, UserError
-from ftruntime.files import read_bounded
-from ftruntime.formats import refusal_of_json
+from ftruntime.system.command_line import OK, UserError
+from ftruntime.system.files import read_bounded
+from ftruntime.system.formats import refusal_of_json
 
 from ..cli import to_write
 

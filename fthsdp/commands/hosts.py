@@ -10,12 +10,12 @@ from typing import Any
 
 import click
 
-from ftruntime.command_line import Amount, UserError
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch import command as real
 from ftruntime.launch.job import Options
-from ftruntime.native import BuildError
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.command_line import Amount, UserError
+from ftruntime.system.native import BuildError
 
 MOCK_GPU = click.Option(
     ["--mock-gpu"],
@@ -84,13 +84,12 @@ def _extended(command: click.Command, rehearse: Callable[..., int], *options: cl
 
 
 def _launch_rehearsal(gpus: str, slowdown: float | None, json_file: Path | None, **given: Any) -> int:
+    from emulator.dry_run.hosts import Choices, LaunchOnHosts
+    from emulator.dry_run.step_time import Timing
+    from emulator.dry_run.verdict import announce, carry_out, check_writable
     from emulator.gpu.models import model_name, parse_gpus
-    from emulator.rehearsal.hosts import Choices, LaunchOnHosts
-    from emulator.rehearsal.step_time import Timing
-    from emulator.timing.costs import costs_of
+    from emulator.gpu.timing.costs import costs_of
     from faultinject import ScheduleError
-
-    from .run_verdict import announce, carry_out, check_writable
 
     choices = Choices(*map(given.pop, Choices._fields))
     check_writable("--json", json_file)
@@ -107,14 +106,14 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, json_file: Path | None,
 def _node_rehearsal(
     gpus: str, launcher: str, job: str, interface: str, command: tuple[str, ...], **site: str
 ) -> int:
+    from emulator.dry_run.hosts import check_memory
     from emulator.gpu.models import parse_gpus
-    from emulator.rehearsal.hosts import check_memory
     from ftruntime.launch.ranks.local_ranks import check_script
 
     at, token = real.launcher_and_token(launcher)
     check_script(command)
     check_memory(parse_gpus(gpus)[1])
-    from emulator.rehearsal.mock_node import run_mock_node  # imports torch
+    from emulator.dry_run.mock_node import run_mock_node  # imports torch
 
     return run_mock_node(gpus, command, partial(real.run_node, at, token, job, interface, command, **site))
 

@@ -13,16 +13,16 @@ from typing import Any
 import click
 import msgspec
 
-from conformance.checker import CorruptLog, LogReader
-from conformance.checker.readable import describe
-from emulator.results.run_folder import EVENTS, SCHEDULE, SETTINGS, RunDir
-from emulator.results.summary import release, track
-from emulator.runs.progress import progress
-from emulator.runs.run import RunError, build, drive
+from emulator.virtual.results.run_folder import EVENTS, SCHEDULE, SETTINGS, RunDir
+from emulator.virtual.results.summary import release, track
+from emulator.virtual.runs.progress import progress
+from emulator.virtual.runs.run import RunError, build, drive
 from faultinject import ScheduleError
-from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
+from faultinject.checker import CorruptLog, LogReader
+from faultinject.checker.readable import describe
 from ftruntime.log.eventlog import EventLog
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
 
 Sums = dict[str, list[Any]]  # replica or "job" -> [entries, sum of their hashes in hex]
 

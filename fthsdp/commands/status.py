@@ -14,7 +14,6 @@ from rich.live import Live
 from rich.table import Column, Table
 from rich.text import Text
 
-from ftruntime.command_line import Amount
 from ftruntime.launch._replica_history import FINISHED, ReplicaHistory, replica_history
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe import status_text as text
@@ -23,6 +22,7 @@ from ftruntime.observe.status import ABSENT, DOWN
 from ftruntime.observe.stderr import plain
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import Unreachable
+from ftruntime.system.command_line import Amount
 
 STALE_S = 15.0  # beyond --every; the page then stops trusting its last frame
 WELL_OVER = ("ended", "stopped")

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import click
 
-from ftruntime.command_line import OK, WRONG, UserError
+from emulator.forecast.job_file import read_job
+from emulator.forecast.report import check_libraries
+from emulator.forecast.runs import ResultCache, carry_out
+from emulator.forecast.sweep import Plan, axis
+from emulator.forecast.sweep_report import page, show
+from emulator.forecast.terminal import ProgressBar
+from emulator.forecast.validate import SEEDS
+from ftruntime.system.command_line import OK, WRONG, UserError
 
-from ..validate.job_file import read_job
-from ..validate.options import command_line, folder, run_options, tell, with_runs, write_answer
-from ..validate.report import check_libraries
-from ..validate.runs import ResultCache, carry_out
-from ..validate.sweep import Plan, axis
-from ..validate.sweep_report import page, show
-from ..validate.terminal import ProgressBar
-from ..validate.validate import SEEDS
+from ._forecast_options import command_line, folder, run_options, tell, with_runs, write_answer
 
 SUMMARY, REPORT = "sweep.json", "sweep.html"
 VARY_HELP = "A setting and its values, as replicas=4,8,12. May be given again: all combinations are run."

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 import click
 
+from ftruntime.control.leader_requests import Teller
+from ftruntime.control.operator_orders import Operator, OrderFailed
 from ftruntime.launch.nodes.host_records import HostRecords
-from ftruntime.launch.orders.leader_requests import Teller
-from ftruntime.launch.orders.operator_orders import Operator, OrderFailed
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.query import Connect, Unreachable, connect
 

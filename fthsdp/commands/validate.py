@@ -7,20 +7,20 @@ from pathlib import Path
 import click
 import msgspec
 
-from ftruntime.command_line import OK, WRONG
+from emulator.forecast.answer import Answer, refused
+from emulator.forecast.capacity import capacity
+from emulator.forecast.gpu_loss import estimate
+from emulator.forecast.job import PlannedJob
+from emulator.forecast.job_file import read_job
+from emulator.forecast.record import reading
+from emulator.forecast.report import check_libraries, page, run_to_draw
+from emulator.forecast.seed import SeedResult, stalled_share
+from emulator.forecast.terminal import ProgressBar, not_tested, show
+from emulator.forecast.validate import emulated, tasks_of
+from emulator.virtual.pool import LOCAL
+from ftruntime.system.command_line import OK, WRONG
 
-from ..pool import LOCAL
-from ..validate.answer import Answer, refused
-from ..validate.capacity import capacity
-from ..validate.gpu_loss import estimate
-from ..validate.job import PlannedJob
-from ..validate.job_file import read_job
-from ..validate.options import command_line, folder, run_options, say, tell, with_runs, write_answer
-from ..validate.record import reading
-from ..validate.report import check_libraries, page, run_to_draw
-from ..validate.seed import SeedResult, stalled_share
-from ..validate.terminal import ProgressBar, not_tested, show
-from ..validate.validate import emulated, tasks_of
+from ._forecast_options import command_line, folder, run_options, say, tell, with_runs, write_answer
 
 SUMMARY, REPORT = "summary.json", "report.html"
 

@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from emulator.config.settings import RunSettings
-from emulator.config.settings_file import make_settings
+from emulator.virtual.config.settings import RunSettings
+from emulator.virtual.config.settings_file import make_settings
 from faultinject import ScheduleError
-from ftruntime.command_line import BAD_INPUT, INTERRUPTED, OK, UserError, one_line
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.command_line import BAD_INPUT, INTERRUPTED, OK, UserError, one_line
 
 from .emulate import RUN_DIR_HELP, report
 
 if TYPE_CHECKING:
-    from emulator.workers.wire import Meeting
+    from emulator.virtual.workers.wire import Meeting
 
 NEEDED = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
@@ -58,7 +58,7 @@ def worker(config: Path, run_dir: Path | None, as_json: bool, quiet: bool) -> in
 
 def _settings(config: Path) -> tuple[RunSettings, Meeting]:
     """Read the job's settings from ``config``, and this worker's place from torchrun. Raises ConfigError."""
-    from emulator.workers.wire import Meeting
+    from emulator.virtual.workers.wire import Meeting
 
     missing = [name for name in NEEDED if not os.environ.get(name, "")]
     if missing:
@@ -81,9 +81,9 @@ def _number(name: str) -> int:
 
 
 def _first(settings: RunSettings, meeting: Meeting, run_dir: Path | None, as_json: bool, quiet: bool) -> int:
-    from emulator.results.run_folder import RunDir
-    from emulator.runs.progress import progress
-    from emulator.runs.run import RunError, run
+    from emulator.virtual.results.run_folder import RunDir
+    from emulator.virtual.runs.progress import progress
+    from emulator.virtual.runs.run import RunError, run
 
     faults = settings.load_faults()
     folder = RunDir.create(run_dir, settings)
@@ -96,8 +96,8 @@ def _first(settings: RunSettings, meeting: Meeting, run_dir: Path | None, as_jso
 
 
 def _another(settings: RunSettings, meeting: Meeting) -> int:
-    from emulator.workers.crew import work
-    from emulator.workers.errors import WorkersError
+    from emulator.virtual.workers.crew import work
+    from emulator.virtual.workers.errors import WorkersError
 
     with tempfile.TemporaryDirectory(prefix="fthsdp-worker-") as scratch:
         try:

@@ -42,12 +42,12 @@ from typing import Any, TypeVar
 import msgspec
 import xxhash
 
-from ftruntime.formats import refusal, refusal_of_json
 from ftruntime.protocol.head import MILESTONE, Fork
 from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.timeline import is_cut_off
-from ftruntime.threads import thread_pool
+from ftruntime.system.formats import refusal, refusal_of_json
+from ftruntime.system.threads import thread_pool
 
 from .object_path import Write, as_object
 
@@ -56,7 +56,7 @@ RECORDED = "recorded.json"
 PREPARED = "prepared.json"
 SEAL_FORMAT = 3  # 1 has only the manifest, without a checksum; 2 lacks the round and the timeline
 WITHDRAWN = "withdrawn"
-SUSPECT = "suspect"  # in a candidate (``launch/orders/candidates.py``)
+SUSPECT = "suspect"  # in a candidate (``control/candidates.py``)
 METADATA = ".metadata"
 PART = ".part-"  # in the name of a folder that is being written
 UPLOAD = ".by-"  # in the name of an upload to an object store

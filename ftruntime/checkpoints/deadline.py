@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final, TypeVar
 
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 
 CALL_S: Final = 30.0  # for one request, with all retries of its client
 SLOWEST_BPS: Final = 1e6  # a request may take longer by the time that its bytes need at this rate

@@ -7,8 +7,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from ftruntime.formats import refusal_of_json
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.formats import refusal_of_json
 
 from .catalogue import checked, create_once, durable, with_checksum
 

@@ -1,5 +1,5 @@
 """Finds and caches the *core*: the busiest modules of the protocol and the emulator, compiled by mypyc.
-``ftruntime/build.py`` builds it."""
+``ftruntime/compiled/build.py`` builds it."""
 
 from .finder import CORE, ROOT, STAMP, VARIABLE, NoCore, core_in_use
 

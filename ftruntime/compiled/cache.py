@@ -20,7 +20,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from ..native import BuildError, cache_folder, require_private
+from ..system.native import BuildError, cache_folder, require_private
 from . import finder
 
 WORTH_A_BUILD_S = 30.0  # shorter commands start no build, which takes minutes of one processor
@@ -70,7 +70,16 @@ def start_build(folder: Path, opt_level: str = "3") -> subprocess.Popen[bytes] |
     Return None if a build is running, failed recently or cannot work."""
     if missing_tool():
         return None
-    command = ["nice", "-n19", sys.executable, "-m", "ftruntime.build", str(folder), "--opt-level", opt_level]
+    command = [
+        "nice",
+        "-n19",
+        sys.executable,
+        "-m",
+        "ftruntime.compiled.build",
+        str(folder),
+        "--opt-level",
+        opt_level,
+    ]
     try:
         folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         require_private(folder.parent)

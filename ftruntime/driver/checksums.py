@@ -8,7 +8,7 @@ from typing import Final
 
 import xxhash
 
-from ftruntime.memory import Bytes
+from ftruntime.system.memory import Bytes
 
 from .ring_bytes import as_floats
 

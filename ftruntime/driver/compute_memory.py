@@ -12,8 +12,8 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
-from ftruntime.memory import Bytes, Pool
 from ftruntime.seams import AllReduce
+from ftruntime.system.memory import Bytes, Pool
 
 from .checksums import HASHED_BYTES, finite, streamed_check
 from .ring_bytes import square_norm

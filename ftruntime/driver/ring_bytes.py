@@ -16,10 +16,10 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import ALIGNMENT, Geometry
 from ftruntime.protocol.layout import Spot, layout
+from ftruntime.system.memory import Bytes, Pool
 
 Add = Callable[[Bytes, Bytes, Bytes], None]  # (received, own, where to): in the type of the gradients
 NORM_ELEMENTS: Final = 1 << 20  # summed at once; replicas of all releases must round alike

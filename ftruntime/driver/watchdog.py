@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Final, NamedTuple
 
-from ftruntime.heartbeat import ON_HOST, Condition, DueSteps, Slot, Vitals
-from ftruntime.limits import full_limit_s
+from ftruntime.health.heartbeat import ON_HOST, Condition, DueSteps, Slot, Vitals
+from ftruntime.health.limits import full_limit_s
 from ftruntime.observe.activity import (
     communicates,
     device_allocations,
@@ -31,7 +31,7 @@ from ftruntime.observe.activity import (
     waits_for_device,
 )
 from ftruntime.protocol.leader import STALLED_S
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 
 TICK_S: Final = 1.0
 SPIN_PLACES: Final = 4  # a loop that polls is seen at no more lines than these

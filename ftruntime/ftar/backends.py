@@ -11,8 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from ftruntime import plugins
-from ftruntime.native import BuildError
 from ftruntime.observe import inform, say
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.config import JobConfig
@@ -20,6 +18,8 @@ from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Address, MemberId
 from ftruntime.seams import AllReduce, AllReduceFactory, AllReduceOptions
+from ftruntime.system import plugins
+from ftruntime.system.native import BuildError
 from ftruntime.wire.nccl_settings import disables_rdma, nccl_settings
 
 from .device.cuda_driver import Flush, gpu_uuid, remote_write_flush, require_supported

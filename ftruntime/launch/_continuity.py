@@ -34,9 +34,10 @@ from ftruntime.protocol.head import Head
 from ftruntime.resume.alive import Sign
 from ftruntime.resume.experiment import slurm_attempt
 
-from . import _history, _step_ledgers, lost_time
+from ..control import step_ledgers
+from ..control.step_ledgers import StepLedgers, read_ledgers
+from . import _history, lost_time
 from ._history import History, HistoryKeeper, Save, read_history
-from ._step_ledgers import StepLedgers, read_ledgers
 from .lost_time import Totals, read_totals
 from .nodes.host_records import HostRecord, HostRecords
 
@@ -122,7 +123,7 @@ class Continuity:
     def _adopt(self, handover: Handover) -> None:
         if handover.history.launches or handover.history.base:
             write_note(self._lives / _history.FILE, handover.history)
-            write_note(self._lives / _step_ledgers.FILE, handover.ledgers)
+            write_note(self._lives / step_ledgers.FILE, handover.ledgers)
         hosts = HostRecords(self._lives.parent)
         for host in handover.excluded.keys() - hosts.all.keys():
             hosts.write(host, **asdict(handover.excluded[host]))
@@ -136,7 +137,7 @@ class Continuity:
         now_s = time.monotonic()
         if head is not self._noted and (is_last or now_s >= self._ledgers_at_s):
             self._ledgers_at_s, self._noted = now_s + LEDGERS_S, head
-            self._writes.do(partial(write_note, self._lives / _step_ledgers.FILE, keeper.ledgers.copy()))
+            self._writes.do(partial(write_note, self._lives / step_ledgers.FILE, keeper.ledgers.copy()))
         if is_last or now_s >= self._upload_at_s or keeper.current is not self._uploaded:
             self._upload_at_s, self._uploaded = now_s + UPLOAD_S, keeper.current
             self._uploads.do(partial(self._upload, Handover(keeper.current, totals, keeper.ledgers.copy())))

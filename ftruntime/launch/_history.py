@@ -13,19 +13,19 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.checkpoints.catalogue import RECORDED, folder_of
 from ftruntime.checkpoints.deadline import within
 from ftruntime.checkpoints.inventory import checkpoints_of
 from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.checkpoints.stalled_disk import RUN_FOLDER, WAIT_S
+from ftruntime.health.failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.observe import say
 from ftruntime.observe.report import FAILURES, host_name
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Replica, Step
-from ftruntime.stalled_disk import RUN_FOLDER, WAIT_S
 
-from ._step_ledgers import StepLedgers, read_ledgers
+from ..control.step_ledgers import StepLedgers, read_ledgers
 
 FILE: Final = "history.json"
 MAX_FAILURES: Final = 256  # older ones are only counted

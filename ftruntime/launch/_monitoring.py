@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
+from ftruntime.health.failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.observe import say
 from ftruntime.observe._background_log import BackgroundLog
 from ftruntime.observe.http_server import BoundedServer

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.observe import inform, say
+from ftruntime.plain_script.names import PLACEHOLDERS, resume_arguments
+from ftruntime.plain_script.newest import Checkpoint, files_at_risk, loadable_files, newest_checkpoint
+from ftruntime.plain_script.recorder import note_resumed
+from ftruntime.plain_script.saves import read_saves
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import masked
 from ftruntime.resume.unchanged_script import VERDICT, enter_folder, leave_folder, program_of
-from ftruntime.script_saves._names import PLACEHOLDERS, resume_arguments
-from ftruntime.script_saves._newest import Checkpoint, files_at_risk, loadable_files, newest_checkpoint
-from ftruntime.script_saves._recorder import note_resumed
-from ftruntime.script_saves._saves import read_saves
 
 from .ranks.local_ranks import JobSpec
 from .ranks.program import own_files

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.stalled_disk import RUN_FOLDER
 
 from .rules.stalls import SoundStalls, Stalls
 

@@ -14,12 +14,12 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from ftruntime.command_line import Amount
 from ftruntime.observe import echo, log_as, say, say_error
 from ftruntime.observe.stderr import never_blocking
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_PROCESSES, MOST_RANKS, MOST_REPLICAS, refusal_of_size
 from ftruntime.stores import FORMS
+from ftruntime.system.command_line import Amount
 from ftruntime.wire import Endpoint, Loop
 
 from .job import LaunchedJob, Options

@@ -7,12 +7,12 @@ from typing import Literal, NamedTuple, Protocol
 
 import msgspec
 
-from ftruntime.failure_record import FailureRecord
-from ftruntime.heartbeat import Vitals
+from ftruntime.health.failure_record import FailureRecord
+from ftruntime.health.heartbeat import Vitals
+from ftruntime.health.step_count import Earlier, StepCount
 from ftruntime.observe.holdup import Activity
 from ftruntime.protocol.ids import Position, Replica, Step
 from ftruntime.protocol.proximity import Place
-from ftruntime.step_count import Earlier, StepCount
 from ftruntime.wire import Endpoint
 
 from .rules.failure import Failure

@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import BadCheckpoint, folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
@@ -38,8 +37,9 @@ from ftruntime.checkpoints.runs import run_of
 from ftruntime.checkpoints.unlisted import with_unlisted
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.driver.journal import LAUNCHER, Journal
-from ftruntime.failure_record import _JOB_FINISHED, JOB_REFUSED
-from ftruntime.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
+from ftruntime.health.failure_causes import WHOLE_JOB, FailureCause, JobFailure
+from ftruntime.health.failure_record import _JOB_FINISHED, JOB_REFUSED
+from ftruntime.health.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, say, say_error
 from ftruntime.observe._uncheckable import check_refusal, loss_in
@@ -67,6 +67,8 @@ from ftruntime.stores.query import Connect, Unreachable, kept_token, look
 from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_address
 from ftruntime.wire.ends import family
 
+from ..control.candidates import candidate_of, replica_failed
+from ..control.preflight import refuse_second
 from ._continuity import Continuity
 from ._history import Ending
 from ._resume import RECORDS, begin_launch, checked_words, end_launch, next_arguments
@@ -76,8 +78,6 @@ from .job_state import Absences, await_view, count_lives_from, has_lost_store, i
 from .launcher import Launcher
 from .nodes._roll_call import RollCall, listen_error
 from .nodes.node_pool import NodePool
-from .orders.candidates import candidate_of, replica_failed
-from .preflight import refuse_second
 from .ranks.error_output import ErrorOutput
 from .ranks.families import Families
 from .ranks.local_host import LocalHost

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from ftruntime.checkpoints.catalogue import durable
-from ftruntime.limits import hang_seconds
+from ftruntime.health.limits import hang_seconds
 from ftruntime.log.noted_config import has_config
 from ftruntime.observe import say
 from ftruntime.protocol import store as s
@@ -23,8 +23,8 @@ from ftruntime.stores.query import Connect
 from ftruntime.wire import Loop, PeerIdentity, checked_token
 from ftruntime.wire.handshake import is_refusal
 
-from .orders.earlier_stop import REPEAT_S
-from .orders.leader_requests import tell_leader
+from ..control.earlier_stop import REPEAT_S
+from ..control.leader_requests import tell_leader
 from .rules.job_view import JobView
 
 TICK_S: Final = 1.0

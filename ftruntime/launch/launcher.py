@@ -25,11 +25,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ftruntime._failure_causes import FailureCause
 from ftruntime.checkpoints.catalogue import durable
+from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
 from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import FOR_GOOD
-from ftruntime.heartbeat import Condition, Vitals
+from ftruntime.health.failure_causes import FailureCause
+from ftruntime.health.heartbeat import Condition, Vitals
 from ftruntime.observe import Report, inform, say
 from ftruntime.observe.holdup import prompt_line
 from ftruntime.protocol import store as s
@@ -38,16 +39,15 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.protocol.steering import stop
-from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.stores import StoreCallbacks, connect, where
 from ftruntime.stores.query import Connect
 from ftruntime.wire import Loop, PeerIdentity, Timer, checked_token
 
+from ..control.earlier_stop import EarlierStop
+from ..control.leader_requests import tell_leader
 from ._stall_note import StallNote
 from ._store_outages import StoreOutages
 from .hosts import Assignment, Exited, Hosts, LifeReport, RankExit
-from .orders.earlier_stop import EarlierStop
-from .orders.leader_requests import tell_leader
 from .ranks.families import KILL_S
 from .reporter import STATE_WORDS, Reporter
 from .rules.diagnosis import diagnose

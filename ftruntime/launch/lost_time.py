@@ -13,12 +13,12 @@ from typing import Final
 import msgspec
 
 from ftruntime.checkpoints.notes import read_note, write_note
+from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
 from ftruntime.observe import say
 from ftruntime.observe.stalls import TOLERANCE, StallClock, cause_words
 from ftruntime.observe.status_text import duration
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
-from ftruntime.stalled_disk import RUN_FOLDER
 
 FILE: Final = "lost-time.json"
 NAMED_CAUSES: Final = 3

@@ -9,13 +9,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ftruntime._failure_causes import WHOLE_JOB, FailureCause, JobFailure, Outcome
+from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
 from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
+from ftruntime.health.failure_causes import WHOLE_JOB, FailureCause, JobFailure, Outcome
 from ftruntime.observe import Report, inform, say, say_error
 from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, spares_report
 from ftruntime.protocol.ids import Step
-from ftruntime.stalled_disk import RUN_FOLDER
 from ftruntime.wire import Loop
 
 from ._history import HistoryKeeper

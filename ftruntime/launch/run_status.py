@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from ftruntime._failure_causes import FailureCause, JobFailure
 from ftruntime.checkpoints.catalogue import RECORDED
+from ftruntime.health.failure_causes import FailureCause, JobFailure
 from ftruntime.observe import Report
 from ftruntime.observe.disk import full_disk
 from ftruntime.observe.report import JOB, STOPPED

@@ -22,9 +22,9 @@ from typing import BinaryIO
 
 import msgspec
 
-from ftruntime.formats import HEADER_BYTES, refusal_of_blocks
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.threads import thread_pool
+from ftruntime.system.formats import HEADER_BYTES, refusal_of_blocks
+from ftruntime.system.threads import thread_pool
 
 SCHEMA = 1
 BLOCK_ENTRIES = 65_536

@@ -6,7 +6,7 @@ from __future__ import annotations
 import queue
 from typing import Final
 
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 
 from .log import Log
 from .messages import say

@@ -12,7 +12,7 @@ import shlex
 from pathlib import Path
 from typing import Final
 
-from ftruntime.limits import LIVES_KEPT
+from ftruntime.health.limits import LIVES_KEPT
 
 from .messages import inform
 

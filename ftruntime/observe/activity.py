@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.gpu_health import is_driver_blocked
+from ftruntime.health.gpu_health import is_driver_blocked
 
 from .holdup import Activity, Group
 

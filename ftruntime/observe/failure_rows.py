@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from ftruntime._failure_causes import JobFailure
+from ftruntime.health.failure_causes import JobFailure
 
 from .observer import NOTICES
 from .report import LEFT, Report, ReportedFailure

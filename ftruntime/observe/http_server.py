@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any, Final
 
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 from ftruntime.wire import closed_in_children
 from ftruntime.wire.ends import family
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from ftruntime.limits import log_bytes
+from ftruntime.health.limits import log_bytes
 from ftruntime.wire import closed_in_children
 
 from .messages import say

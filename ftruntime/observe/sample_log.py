@@ -16,13 +16,13 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.formats import refusal
 from ftruntime.log.rank_files import folder_on_nodes
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Lineage, MemberId, Step
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
+from ftruntime.system.formats import refusal
 
 from .log import Log
 from .messages import say

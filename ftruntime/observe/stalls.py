@@ -1,8 +1,8 @@
-"""The rule that attributes lost time to the phases of a stall (``emulator/README.md``).
+"""The rule that attributes lost time to the phases of a stall (``emulator/virtual/README.md``).
 
 The time between two commits is a *gap*. The duration of one undisturbed step counts as useful. The rest of
 the gap is lost, and is attributed to the phase in which it falls. ``StallClock`` applies that live, commit by
-commit; the emulator applies it to a whole event log (``emulator/results/lost_time.py``).
+commit; the emulator applies it to a whole event log (``emulator/virtual/results/lost_time.py``).
 """
 
 from __future__ import annotations

@@ -19,12 +19,12 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.failure_record import VARIABLE
-from ftruntime.files import write_atomic
-from ftruntime.heartbeat import Slot
-from ftruntime.limits import HANG_S, hang_seconds
-from ftruntime.step_count import step_counter
-from ftruntime.threads import use_device
+from ftruntime.health.failure_record import VARIABLE
+from ftruntime.health.heartbeat import Slot
+from ftruntime.health.limits import HANG_S, hang_seconds
+from ftruntime.health.step_count import step_counter
+from ftruntime.system.files import write_atomic
+from ftruntime.system.threads import use_device
 
 from .activity import communicates, debugger_prompt, examined, frame_of, in_model_pass, place_of
 from .holdup import Activity

@@ -23,7 +23,7 @@ import msgspec
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.deadline import request
 from ftruntime.checkpoints.object_path import is_url
-from ftruntime.limits import hang_seconds
+from ftruntime.health.limits import hang_seconds
 from ftruntime.protocol.description import differing
 from ftruntime.protocol.errors import ConfigError
 

@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ftruntime.files import write_atomic
 from ftruntime.log.clock_names import record_clock
 from ftruntime.observe import Report
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.store import Cas, View
+from ftruntime.system.files import write_atomic
 
 from .claim import is_claimed
 from .durable import LOG, DurableRegister, register_in

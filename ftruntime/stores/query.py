@@ -10,8 +10,6 @@ from typing import Any
 
 import msgspec
 
-from ftruntime.files import read_bounded
-from ftruntime.formats import refusal_of_json
 from ftruntime.observe.report import Report
 from ftruntime.observe.status import status
 from ftruntime.protocol.errors import ConfigError
@@ -19,6 +17,8 @@ from ftruntime.protocol.store import View
 from ftruntime.stores import StoreUnavailable, read_status
 from ftruntime.stores import where as parsed
 from ftruntime.stores.messages import StatusReply, StatusRequest
+from ftruntime.system.files import read_bounded
+from ftruntime.system.formats import refusal_of_json
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
 
 CONNECT = "connect.json"  # in the folder of a run: where its store is, and the token; readable by its owner

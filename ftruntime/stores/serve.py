@@ -12,7 +12,7 @@ import signal
 import sys
 from pathlib import Path
 
-from ftruntime.limits import notice_seconds
+from ftruntime.health.limits import notice_seconds
 from ftruntime.log.clock_names import record_clock
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.wire import Loop, checked_token, local_address

@@ -15,7 +15,7 @@ from typing import Final, Protocol
 
 from ftruntime.observe import Report
 from ftruntime.protocol import store
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 from ftruntime.wire import Loop, Timer
 
 from .messages import Changed, CurrentState, RankEndpoint, RankEndpoints

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from ftruntime.formats import refusal
+from ftruntime.system.formats import refusal
 
 FORMAT: Final = 1
 NAME: Final = b"FTWAL\0\0"  # the number of the format follows, in a byte

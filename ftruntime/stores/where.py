@@ -8,11 +8,11 @@ from typing import Final
 
 import msgspec
 
-from ftruntime import plugins
 from ftruntime.observe import Report
 from ftruntime.protocol import store
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Address
+from ftruntime.system import plugins
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
 
 from .client import EmbeddedClient

@@ -14,10 +14,10 @@ import torch.distributed as dist
 import xxhash
 
 from ftruntime.driver.compute_memory import host_pieces
-from ftruntime.memory import host_bytes
 from ftruntime.protocol.config import RETIRED, CatchUp, Ftar, JobConfig, load
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.rank_memory import GRADIENT_VALUE_BYTES, default_held_bytes, most_chunk_bytes
+from ftruntime.system.memory import host_bytes
 
 from .arguments import ARGUMENT_OF
 from .membership.environment import Environment

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final
 
 import torch.distributed as dist
 
-from ftruntime.launched_rank import let_gloo_finish
+from ftruntime.launch.ranks.launched_rank import let_gloo_finish
 from ftruntime.protocol.errors import ConfigError
 
 from .membership.environment import Environment, environment

@@ -18,13 +18,13 @@ from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import durable, recorded, step_in
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.object_path import is_url
+from ftruntime.control.candidates import candidate_of, failed_at, replica_failed
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.compute_memory import SharesLoopMemory
 from ftruntime.driver.device.gradient_blocks import GradientBlocks, memory_of_sums, reserve_sums, takes_scales
 from ftruntime.driver.process import FOR_GOOD
 from ftruntime.driver.worker import Purpose
-from ftruntime.failure_record import is_debugger_quit
-from ftruntime.launch.orders.candidates import candidate_of, failed_at, replica_failed
+from ftruntime.health.failure_record import is_debugger_quit
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.log.rank_files import rank_name
 from ftruntime.observe import inform, say, say_error

@@ -27,7 +27,7 @@ from ftruntime.checkpoints.object_path import is_url
 from ftruntime.checkpoints.runs import INITIAL, Run
 from ftruntime.data.order import Striping
 from ftruntime.driver.device.gradient_blocks import takes_scales
-from ftruntime.failure_record import FailureRecord, write_failure
+from ftruntime.health.failure_record import FailureRecord, write_failure
 from ftruntime.observe import inform, say
 from ftruntime.observe._global_batch import GlobalBatch
 from ftruntime.protocol._job_seeds import JobSeeds

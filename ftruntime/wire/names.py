@@ -7,7 +7,7 @@ import ipaddress
 import socket
 from collections.abc import Callable
 
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 
 from .loop import Loop
 

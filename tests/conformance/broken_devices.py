@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from emulator.devices.fingerprint import FingerprintDevice
-from emulator.devices.tensor import TensorDevice
-from tests.emulator.devices import EmulatedBench
+from emulator.virtual.devices.fingerprint import FingerprintDevice
+from emulator.virtual.devices.tensor import TensorDevice
+from tests.emulator.virtual.devices import EmulatedBench
 from tests.tools.device_suite import DeviceConformance
 
 DIGESTS = "test_g4_digests_are_equal_exactly_when_all_that_went_in_is"

@@ -15,7 +15,7 @@ from ftruntime.protocol import store as s
 from ftruntime.stores import CurrentState, StoreUnavailable, ThreadedClient
 from ftruntime.stores.client import EmbeddedClient
 from ftruntime.wire import PeerIdentity
-from tests.stores.served import TOKEN, Embedded
+from tests.ftruntime.stores.served import TOKEN, Embedded
 
 from .folder_store import FolderBackend
 from .memory_store import NOWHERE, MemoryStore

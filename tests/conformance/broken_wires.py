@@ -9,7 +9,7 @@ import pytest
 import conformance.wires.suite as suite
 from conformance.wires import WireConformance
 from ftruntime.ftar.transport.wire import Failed, Gone, WireError
-from tests.ftar.memory_wire import MemoryWire, Net
+from tests.ftruntime.ftar.memory_wire import MemoryWire, Net
 
 ORDER = "test_g9_words_come_once_and_in_their_order"
 CREDIT = "test_g9_the_last_credit_is_seen"

@@ -28,7 +28,7 @@ from faultinject.fuzz.settings import OF_A_TRAINER
 from ftruntime.protocol.config import CatchUp, Ftar, JobConfig, Timeouts, check
 from ftruntime.stores import Where
 from ftruntime.wire import Endpoint, Loop
-from tests.driver.launchers import BareLauncher, local_launcher, view_of
+from tests.ftruntime.driver.launchers import BareLauncher, local_launcher, view_of
 from tests.processes import Processes
 
 HERE = Path(__file__).resolve().parent

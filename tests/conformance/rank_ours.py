@@ -25,11 +25,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from ftruntime.data import sample_ids
 from ftruntime.driver import Driver, Settings
 from ftruntime.driver.worker import Stopped
-from ftruntime.memory import Bytes
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.events import UpdateKnown
 from ftruntime.protocol.plan import Plan
 from ftruntime.stores import Where
+from ftruntime.system.memory import Bytes
 from ftruntime.wire import Endpoint
 from tests.conformance.rank_torchft import Job, Report, die_with_parent, tells
 

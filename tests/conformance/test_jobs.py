@@ -12,7 +12,7 @@ from conformance.jobs.replica import Replica
 from conformance.jobs.suite import train_undisturbed
 from examples.own_optimizer import ShardedMomentum, build
 from fthsdp import Trainer
-from tests.train.scripts import loader, loss_of, network
+from tests.ftruntime.train.scripts import loader, loss_of, network
 
 
 class TestOwnOptimizer(JobConformance):

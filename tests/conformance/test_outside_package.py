@@ -16,9 +16,9 @@ from click.testing import CliRunner
 from conformance.broken import Misuse
 from conformance.stores import Place, Served
 from fthsdp.commands.status import status
-from ftruntime import plugins
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import StoreContent, StoreUnavailable, Where, where
+from ftruntime.system import plugins
 from ftruntime.wire import Endpoint
 from tests.processes import Processes
 
@@ -95,7 +95,7 @@ def test_damaged_or_newer_store_content_is_refused():
 
 @pytest.mark.slow
 def test_a_job_survives_a_kill_with_a_plugin_store_and_all_reduce(site, tmp_path, monkeypatch):
-    from tests.train.running import SMALL, end_equal, held
+    from tests.ftruntime.train.running import SMALL, end_equal, held
 
     monkeypatch.setenv("FTHSDP_SUMS", "acme.all_reduce:FileAllReduce")
     monkeypatch.setenv("FTHSDP_TOKEN", "a token of the tests, long enough")

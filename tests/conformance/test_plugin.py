@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-PACKAGE = Path(__file__).resolve().parents[1] / "third_party"
+PACKAGE = Path(__file__).resolve().with_name("third_party")
 SHUFFLED = "tests/test_conformance.py::TestShuffled"
 RESTARTS = "test_g5_a_job_with_restarts_reads_what_one_without_does"
 DIGESTS = "tests/test_conformance.py::TestDigests"
@@ -21,7 +21,7 @@ def run(*arguments, **environment):
     kept = {
         name: value for name, value in os.environ.items() if not name.startswith(("PYTEST", "PYTHONPATH"))
     }
-    environment["PYTHONPATH"] = os.pathsep.join([str(PACKAGE.parents[1]), environment.get("PYTHONPATH", "")])
+    environment["PYTHONPATH"] = os.pathsep.join([str(PACKAGE.parents[2]), environment.get("PYTHONPATH", "")])
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments],
         cwd=PACKAGE, env={**kept, "PYTHONDONTWRITEBYTECODE": "1", **environment},

@@ -11,7 +11,6 @@ import pytest
 from conformance.allreduce import AllReduceConformance
 from conformance.broken import Broken, Misuse
 from conformance.jobs import JobConformance
-from conformance.journals.tables import MEANINGS
 from conformance.loaders import LoaderConformance
 from conformance.samples import SampleSourceConformance
 from conformance.snapshots import SnapshotStoreConformance
@@ -19,6 +18,7 @@ from conformance.stores import ConsensusStoreConformance, Place
 from conformance.stores.values import record
 from conformance.suite import GUARANTEES, guarantee, missing
 from conformance.wires import WireConformance
+from faultinject.verdict_tables import MEANINGS
 from ftruntime.protocol import store
 from tests.tools.device_suite import DeviceConformance
 from tests.tools.runtime_suite import RuntimeConformance

@@ -18,7 +18,7 @@ from torch.distributed.fsdp import fully_shard  # noqa: E402
 from fthsdp import Trainer, local_device, replica_mesh  # noqa: E402
 from ftruntime.ftar.device import cuda_driver  # noqa: E402
 from ftruntime.observe.activity import recorded_entries  # noqa: E402
-from ftruntime.threads import thread_pool  # noqa: E402
+from ftruntime.system.threads import thread_pool  # noqa: E402
 
 cuda_driver.RDMA_DEVICES = Path("nics")
 replica, life, rank = (int(os.environ[name]) for name in ("FTHSDP_REPLICA", "FTHSDP_LIFE", "RANK"))

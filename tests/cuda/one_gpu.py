@@ -11,8 +11,8 @@ from pathlib import Path
 import torch
 
 from fthsdp.doctor import waiting_kernel
-from ftruntime import failure_record, gpu_health
 from ftruntime.ftar.device import cuda_driver, kernel_launcher, stream, sum_buffers
+from ftruntime.health import failure_record, gpu_health
 
 driver = ctypes.CDLL("libcuda.so.1")
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from fthsdp.doctor import waiting_kernel
-from ftruntime import gpu_health
-from ftruntime.failure_record import BROKEN_GPU
-from tests.driver import hangs
+from ftruntime.health import gpu_health
+from ftruntime.health.failure_record import BROKEN_GPU
+from tests.ftruntime.launch import hangs
 from tests.processes import FTHSDP, ROOT, Processes, free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("stand_in")]

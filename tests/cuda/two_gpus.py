@@ -20,7 +20,7 @@ import torch.distributed as dist
 from fthsdp import Trainer
 from ftruntime.ftar.library._blocking_calls import Abandoned
 from ftruntime.ftar.library.collective import Collective, Nccl
-from ftruntime.gpu_health import is_driver_blocked
+from ftruntime.health.gpu_health import is_driver_blocked
 from ftruntime.protocol.ids import MemberId
 from ftruntime.train.model.accelerator import OnDevice
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from emulator.devices.fingerprint import adjacent_bits
+from emulator.virtual.devices.fingerprint import adjacent_bits
 from faultinject.live.effects import FLIPPED_BIT, bytes_to_spoil
 from faultinject.live.injector import Written
 

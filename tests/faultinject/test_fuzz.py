@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from emulator.fuzz.run import settings_of
 from faultinject import KINDS, JobShape, Phase, check, kind_of
 from faultinject.fuzz import Case, draw_case, shrink
 from faultinject.fuzz.draw import JUST_THEN
@@ -26,7 +27,6 @@ from faultinject.vocabulary import (
     StoreSlow,
     Zombie,
 )
-from fthsdp.selftest.fuzz.run import settings_of
 
 MANY = 500
 THREE = JobShape(replicas=3, ranks_per_replica=2, min_replicas=2)

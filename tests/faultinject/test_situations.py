@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.database import InMemoryExampleDatabase
 
-from emulator.rehearsal.faults import RECOVERED_STEP, draw_faults, spread_out
+from emulator.dry_run.faults import RECOVERED_STEP, draw_faults, spread_out
 from faultinject import JobShape, Schedule, ScheduleError, check, dumps, kind_of
 from faultinject._aims import aim_at, aimed_at
 from faultinject._drawn import draw_schedule

@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from ftruntime.ftar.native.loop import library
-from ftruntime.native import cache_folder
+from ftruntime.system.native import cache_folder
 from tests.processes import ROOT
 
 MODULES = ("virtio_pci", "9pnet_virtio", "9p", "bridge", "veth", "crc32_generic", "rdma_rxe")

@@ -16,7 +16,7 @@ import torch.distributed.checkpoint
 
 from fthsdp import Trainer
 from ftruntime.ftar.transport.nixl_reads import NixlReads
-from tests.forked_jobs import run_job
+from tests.ftruntime.forked_jobs import run_job
 from tests.processes import FTHSDP
 
 from .network import NICS

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from ftruntime.ftar.transport.nixl_reads import NixlReads
-from ftruntime.memory import Pool
 from ftruntime.protocol.ids import MemberId
+from ftruntime.system.memory import Pool
 
 from .hosts import Host, interrupt
 from .network import NICS

@@ -9,10 +9,10 @@ from typing import Any
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.driver.ring_bytes import whole_units
 from ftruntime.ftar.device.cuda_driver import await_driver
-from ftruntime.memory import Bytes
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.layout import layout
 from ftruntime.seams import Summing
+from ftruntime.system.memory import Bytes
 
 from .gradient_blocks import BucketViews, by_number, in_order, weighted
 from .sum_blocks import SumBlocks

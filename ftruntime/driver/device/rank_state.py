@@ -27,10 +27,10 @@ from ftruntime.driver.worker import (
     Worker,
     compared_parts,
 )
-from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Lineage, Step
 from ftruntime.protocol.plan import Base, Plan
+from ftruntime.system.memory import Bytes
 from ftruntime.wire import Loop
 
 from .staged_state import StagedState

@@ -15,12 +15,12 @@ from typing import Any, Final
 from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
 from ftruntime.driver.worker import ComputesNorm, Work
 from ftruntime.ftar.device.cuda_driver import await_driver
-from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol._bucket_order import order_of
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import Round
 from ftruntime.protocol.plan import Plan
 from ftruntime.seams import Summing
+from ftruntime.system.memory import Bytes, Pool
 from ftruntime.wire import Loop
 
 from .external_round import ExternalRound

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ftruntime.driver.checksums import range_check
-from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Lineage, Step
+from ftruntime.system.memory import Bytes
 from ftruntime.wire import Loop
 
 from .rank_state import RankState, Uncommitted

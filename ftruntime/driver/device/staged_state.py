@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol.config import CatchUp
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.memory import Bytes, Pool
 from ftruntime.wire.connection import QUEUED
 
 

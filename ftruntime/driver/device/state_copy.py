@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from ftruntime.memory import Bytes, Pool
+from ftruntime.system.memory import Bytes, Pool
 
 PIECE: Final = 16 << 20  # bytes between checks for cancellation: a few milliseconds
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any
 
-from ftruntime.threads import thread_pool
+from ftruntime.system.threads import thread_pool
 from ftruntime.wire import Loop
 
 

@@ -10,7 +10,7 @@ from ftruntime.driver.device.rank_device import RankDevice
 from ftruntime.driver.job import Settings
 from ftruntime.driver.journal import Journal, delete_journal
 from ftruntime.driver.worker import Work
-from ftruntime.limits import LIVES_KEPT, log_bytes
+from ftruntime.health.limits import LIVES_KEPT, log_bytes
 from ftruntime.log.layoutlog import shrunk_fields
 from ftruntime.log.rank_files import top_folder
 from ftruntime.observe import say
@@ -30,7 +30,7 @@ _OF_A_START: Final = ("start", "fault", "over")
 
 class AuditFacts(NamedTuple):
     """Describes a rank's samples, gradient layout and state parts, so that the checker can compare data and
-    name parameters. ``conformance/checker/entries.py`` gives the format."""
+    name parameters. ``faultinject/checker/entries.py`` gives the format."""
 
     samples: dict[str, str]
     gradients: list[tuple[str, int, int, int]]

@@ -17,7 +17,7 @@ from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.events import Summed
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.seams import AllReduce, Failure, OffersSumBuffers, Summing
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 from ftruntime.wire import Loop
 
 LOOK_S: Final = 1e-3  # between polls for a peer's card

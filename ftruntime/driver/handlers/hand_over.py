@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from ftruntime.driver.watchdog import Watchdog
-from ftruntime.limits import last_save_seconds, notice_seconds
+from ftruntime.health.limits import last_save_seconds, notice_seconds
 from ftruntime.observe import say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e

@@ -8,11 +8,11 @@ from functools import partial
 from ftruntime.checkpoints.deadline import JOIN_S
 from ftruntime.driver.device.snapshots import RangePart
 from ftruntime.driver.peers.links import RangeOffer
-from ftruntime.memory import Bytes
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address
+from ftruntime.system.memory import Bytes
 
 from .checkpoint_writer import CheckpointWriter
 from .driver_parts import DriverParts, Handlers

@@ -11,10 +11,10 @@ from typing import Final
 
 import msgspec
 
-from ftruntime._failure_causes import Limit
 from ftruntime.driver.watchdog import Watchdog
-from ftruntime.failure_record import HANG, FailureRecord, withdraw_failure, write_failure
-from ftruntime.limits import HANG_S, hang_seconds
+from ftruntime.health.failure_causes import Limit
+from ftruntime.health.failure_record import HANG, FailureRecord, withdraw_failure, write_failure
+from ftruntime.health.limits import HANG_S, hang_seconds
 from ftruntime.observe import Observer, echo, inform, say
 from ftruntime.protocol import effects as f
 from ftruntime.protocol.config import Timeouts

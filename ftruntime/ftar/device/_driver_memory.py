@@ -14,7 +14,7 @@ from typing import Final
 
 import torch
 
-from ftruntime.gpu_health import error_text
+from ftruntime.health.gpu_health import error_text
 
 from .cuda_driver import _in_context, active_context, driver
 

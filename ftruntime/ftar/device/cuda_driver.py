@@ -9,7 +9,7 @@ import weakref
 from typing import Any, Final, NamedTuple
 
 from ftruntime.ftar.transport.ucx import RDMA_DEVICES
-from ftruntime.gpu_health import CAPTURE_MODE_RELAXED, STREAM_PER_THREAD, error_text
+from ftruntime.health.gpu_health import CAPTURE_MODE_RELAXED, STREAM_PER_THREAD, error_text
 from ftruntime.protocol.errors import ConfigError
 
 # Values of cuda.h.

@@ -16,7 +16,7 @@ from ftruntime.ftar._deadline import Deadline
 from ftruntime.ftar.waiting import DOZE_S, Pace, await_gradient, failure, first_line, is_there, rest
 from ftruntime.protocol.errors import ErrorClass
 from ftruntime.seams import Failure, Summing
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 
 from .engine import Engine
 from .stream import thread_setup

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import torch
 
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 
 from ..waiting import Pace
 from . import flags as f

@@ -14,7 +14,7 @@ from typing import Final
 
 import torch
 
-from ftruntime.memory import mapped
+from ftruntime.system.memory import mapped
 
 from ._driver_memory import gpu_bytes
 from .flags import padded

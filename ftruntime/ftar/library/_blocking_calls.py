@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from ftruntime.ftar.waiting import Pace
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.seams import Failure
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 
 POLL_S: Final = 0.02
 GRACE_S: Final = 0.1  # a call to a live peer returns sooner, and so keeps its connection

@@ -21,10 +21,10 @@ import torch
 from ftruntime.ftar._deadline import Deadline
 from ftruntime.ftar.device.stream import thread_setup
 from ftruntime.ftar.waiting import Failure, check_given_up, failure, is_there, one_line
-from ftruntime.gpu_health import is_driver_blocked
+from ftruntime.health.gpu_health import is_driver_blocked
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.seams import Summing
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 
 from .rendezvous import Rendezvous
 

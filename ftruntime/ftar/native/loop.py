@@ -19,10 +19,10 @@ from ftruntime.ftar.transport import libfabric, ucx
 from ftruntime.ftar.transport.nixl_wire import agent_name, c_library, ucx_library
 from ftruntime.ftar.transport.wire import WireError
 from ftruntime.ftar.waiting import Pace
-from ftruntime.native import build_library
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import MemberId, Round
 from ftruntime.protocol.layout import layout
+from ftruntime.system.native import build_library
 
 SIGNALS_VERSION: Final = 1  # the version of ``Signal`` in native_round.h
 CONSTANTS: Final = ("TAIL", "HEADS", "LINE", "FIELDS", "UNIT", "ABSENT", "ZEROS")

@@ -18,9 +18,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from ftruntime.native import BuildError, build_library
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.threads import thread_pool
+from ftruntime.system.native import BuildError, build_library
+from ftruntime.system.threads import thread_pool
 
 from .wire import WireError
 from .wire_errors import UNREACHABLE

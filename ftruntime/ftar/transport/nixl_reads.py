@@ -26,9 +26,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from ftruntime.ftar.grants import CUT_DRAIN_S, DRAIN_S
-from ftruntime.memory import Bytes, Pool
 from ftruntime.protocol.ids import MemberId
-from ftruntime.threads import RankThread
+from ftruntime.system.memory import Bytes, Pool
+from ftruntime.system.threads import RankThread
 
 from .nixl_wire import _nixl, _status, _text, agent_name, ucx_library
 

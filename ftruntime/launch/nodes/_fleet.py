@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from ftruntime.heartbeat import Vitals
+from ftruntime.health.heartbeat import Vitals
+from ftruntime.health.step_count import StepCount
 from ftruntime.launch.hosts import Assignment, Exited, RankExit
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.rules.failure import Failure
-from ftruntime.placement import Host
+from ftruntime.launch.rules.placement import Host
 from ftruntime.protocol.ids import Position, Replica
-from ftruntime.step_count import StepCount
 from ftruntime.wire import Connection
 
 from .host_records import HostRecords

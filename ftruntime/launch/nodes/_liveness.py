@@ -21,8 +21,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from ftruntime._failure_causes import Limit
-from ftruntime.heartbeat import Condition, Vitals, combined
+from ftruntime.health.failure_causes import Limit
+from ftruntime.health.heartbeat import Condition, Vitals, combined
 from ftruntime.launch.rules.job_view import JobView
 from ftruntime.protocol.ids import Replica
 

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from ftruntime.launch.rules.job_view import ReplicaView
+from ftruntime.launch.rules.placement import Host, Place, is_scattered, place_replica
 from ftruntime.observe.status_text import hosts_text
-from ftruntime.placement import Host, Place, is_scattered, place_replica
 from ftruntime.protocol.ids import Replica
 from ftruntime.wire import Endpoint
 

@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from ftruntime.heartbeat import Vitals
-from ftruntime.step_count import StepCount
+from ftruntime.health.heartbeat import Vitals
+from ftruntime.health.step_count import StepCount
 from ftruntime.wire import decoder
 from ftruntime.wire.frames import SENSELESS, Buffer
 

@@ -24,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.limits import compile_cache_bytes
+from ftruntime.health.limits import compile_cache_bytes
 from ftruntime.observe import inform, say
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
 

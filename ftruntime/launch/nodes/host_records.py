@@ -23,9 +23,9 @@ import msgspec
 from msgspec.structs import replace
 
 from ftruntime.checkpoints.catalogue import durable
-from ftruntime.formats import refusal_of_json
+from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
 from ftruntime.observe import say, short
-from ftruntime.stalled_disk import RUN_FOLDER
+from ftruntime.system.formats import refusal_of_json
 
 FORMAT: Final = 1
 FOLDER: Final = "hosts"

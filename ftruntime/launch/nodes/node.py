@@ -21,8 +21,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ftruntime.driver.process import AGAIN
-from ftruntime.failure_record import JOB_REFUSED, FailureRecord
-from ftruntime.heartbeat import Vitals
+from ftruntime.health.failure_record import JOB_REFUSED, FailureRecord
+from ftruntime.health.heartbeat import Vitals
+from ftruntime.health.limits import HANG_S, compile_cache_bytes, hang_seconds, notice_seconds
+from ftruntime.health.step_count import StepCount
 from ftruntime.launch._resume import judge_on_node
 from ftruntime.launch.hosts import Assignment, RankExit
 from ftruntime.launch.ranks.error_output import ErrorOutput
@@ -37,12 +39,10 @@ from ftruntime.launch.ranks.signals import after_last_save
 from ftruntime.launch.ranks.torchrun import RankLogs, Torchrun
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
 from ftruntime.launch.rules.join_deadline import LOOKS
-from ftruntime.limits import HANG_S, compile_cache_bytes, hang_seconds, notice_seconds
 from ftruntime.observe import inform, say, say_error
 from ftruntime.observe._uncheckable import copy_loss
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
-from ftruntime.step_count import StepCount
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
 from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.handshake import is_refusal

@@ -7,13 +7,13 @@ from typing import Final, Literal
 
 import msgspec
 
-from ftruntime.heartbeat import Vitals
+from ftruntime.health.heartbeat import Vitals
+from ftruntime.health.step_count import StepCount
 from ftruntime.launch.hosts import Assignment, RankExit
 from ftruntime.launch.ranks.local_ranks import JobSpec
+from ftruntime.launch.rules.placement import Place
 from ftruntime.observe._uncheckable import Loss
-from ftruntime.placement import Place
 from ftruntime.protocol.ids import Position
-from ftruntime.step_count import StepCount
 from ftruntime.wire import Endpoint
 
 HEARTBEAT_S: Final = 1.0

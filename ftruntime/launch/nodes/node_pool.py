@@ -22,8 +22,10 @@ from typing import Final
 
 from msgspec.structs import astuple, replace
 
-from ftruntime._failure_causes import FailureCause, Limit
-from ftruntime.heartbeat import Vitals
+from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
+from ftruntime.health.failure_causes import FailureCause, Limit
+from ftruntime.health.heartbeat import Vitals
+from ftruntime.health.step_count import StepCount, merged
 from ftruntime.launch.hosts import Assignment, Exited, Hosts, LifeReport, RankExit, RankReport, Signal
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import rank_of
@@ -35,8 +37,6 @@ from ftruntime.observe._uncheckable import Loss, loss_in
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica, Step
-from ftruntime.stalled_disk import RUN_FOLDER
-from ftruntime.step_count import StepCount, merged
 from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity
 
 from ._fleet import Fleet, Joined, Part

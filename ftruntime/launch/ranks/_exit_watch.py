@@ -30,14 +30,14 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from ftruntime.failure_record import FailureRecord, finished_record
-from ftruntime.heartbeat import Cleanup, RankError, Slot
+from ftruntime.health.failure_record import FailureRecord, finished_record
+from ftruntime.health.heartbeat import Cleanup, RankError, Slot
+from ftruntime.health.limits import hang_seconds
+from ftruntime.health.step_count import step_counter
 from ftruntime.launch.rules.stalls import LEAST_S
-from ftruntime.limits import hang_seconds
 from ftruntime.observe._error_lines import cause_and_status, line_of, line_of_script
 from ftruntime.observe.activity import ExitWait, awaits_answer, exit_wait, frame_of, handled_error
-from ftruntime.step_count import step_counter
-from ftruntime.threads import RankThread, use_device
+from ftruntime.system.threads import RankThread, use_device
 
 from . import traffic
 from .families import WORKING_BYTES_PER_S, WORKING_SHARE

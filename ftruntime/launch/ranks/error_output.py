@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Final
 
-from ftruntime.gpu_health import HARDWARE_ERRORS, HARDWARE_TEXT
-from ftruntime.limits import LIVES_KEPT, log_bytes
+from ftruntime.health.gpu_health import HARDWARE_ERRORS, HARDWARE_TEXT
+from ftruntime.health.limits import LIVES_KEPT, log_bytes
 from ftruntime.observe import plain, short
 from ftruntime.observe.messages import PREFIX
 from ftruntime.observe.stderr import ignoring_write_errors, write

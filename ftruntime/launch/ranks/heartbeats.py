@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from ftruntime.heartbeat import Cleanup, Condition, DueSteps, Slot, Vitals, combined
+from ftruntime.health.heartbeat import Cleanup, Condition, DueSteps, Slot, Vitals, combined
 from ftruntime.protocol.ids import Position
 
 from . import descendants, traffic

@@ -10,9 +10,10 @@ from pathlib import Path
 
 from msgspec.structs import astuple, replace
 
-from ftruntime import heartbeat
-from ftruntime.failure_record import BROKEN_GPU, FailureRecord, read_failure, take_failure
-from ftruntime.gpu_health import XidWatch
+from ftruntime.health import heartbeat
+from ftruntime.health.failure_record import BROKEN_GPU, FailureRecord, read_failure, take_failure
+from ftruntime.health.gpu_health import XidWatch
+from ftruntime.health.step_count import EARLIER, VARIABLE, StepCount, merged, new_slot, read_slot
 from ftruntime.launch.hosts import Assignment, Exited, Hosts, LifeReport, RankExit, RankReport, Signal
 from ftruntime.launch.rules.supervisor import ProcessState
 from ftruntime.log.rank_files import rank_name
@@ -21,7 +22,6 @@ from ftruntime.observe.report import host_name
 from ftruntime.observe.start_watch import take_start_note
 from ftruntime.observe.stderr import write
 from ftruntime.protocol.ids import Position, Replica
-from ftruntime.step_count import EARLIER, VARIABLE, StepCount, merged, new_slot, read_slot
 from ftruntime.wire import Endpoint, Loop
 
 from .error_output import ErrorOutput

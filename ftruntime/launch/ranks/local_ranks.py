@@ -16,11 +16,11 @@ import msgspec
 from ftruntime.compat.torch_version import is_torch_old, require_torch
 from ftruntime.launch.hook import SITE
 from ftruntime.launch.hosts import Assignment
+from ftruntime.launch.ranks.launched_rank import STDOUT
 from ftruntime.launch.rules.gpu_loss import LAYOUTS
-from ftruntime.launched_rank import STDOUT
+from ftruntime.plain_script.recorder import VARIABLE as SAVE_RECORDS
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
-from ftruntime.script_saves._recorder import VARIABLE as SAVE_RECORDS
 from ftruntime.wire.interface import interface_name
 from ftruntime.wire.nccl_settings import nccl_settings
 

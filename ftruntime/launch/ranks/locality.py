@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from ftruntime.placement import Place
+from ftruntime.launch.rules.placement import Place
 from ftruntime.protocol.errors import ConfigError
 
 PCI_DEVICES: Final = Path("/sys/bus/pci/devices")

@@ -8,9 +8,9 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from ftruntime._file_limit import raise_file_limit as raise_file_limit
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position
+from ftruntime.system.file_limit import raise_file_limit as raise_file_limit
 from ftruntime.wire import Loop
 from ftruntime.wire.loop import READ
 

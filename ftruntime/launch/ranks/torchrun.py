@@ -16,7 +16,7 @@ from typing import Any, Final, TextIO
 
 import msgspec
 
-from ftruntime.launched_rank import STDOUT
+from ftruntime.launch.ranks.launched_rank import STDOUT
 from ftruntime.observe.stderr import write
 from ftruntime.wire import Endpoint
 

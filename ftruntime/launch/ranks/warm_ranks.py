@@ -18,8 +18,8 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import IO, ClassVar, Final, Protocol
 
+from ftruntime.health.limits import HANG_S, hang_seconds
 from ftruntime.launch.hook import SITE
-from ftruntime.limits import HANG_S, hang_seconds
 from ftruntime.observe import inform, say
 from ftruntime.wire import Loop, Timer
 from ftruntime.wire.loop import READ

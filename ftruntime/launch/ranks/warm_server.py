@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ftruntime.launch.hook import HOOK, call_hook
-from ftruntime.launched_rank import prepare_rank, script_ended
+from ftruntime.launch.ranks.launched_rank import prepare_rank, script_ended
 
 from ._stale_imports import watch_imports
 from .forks import serve_forks

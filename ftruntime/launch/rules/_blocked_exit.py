@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ftruntime._failure_causes import FailureCause, Limit
-from ftruntime.heartbeat import Condition, RankError, Vitals
-from ftruntime.limits import HANG_S
+from ftruntime.health.failure_causes import FailureCause, Limit
+from ftruntime.health.heartbeat import Condition, RankError, Vitals
+from ftruntime.health.limits import HANG_S
 from ftruntime.protocol.config import Timeouts
 
 from .failure import Failure

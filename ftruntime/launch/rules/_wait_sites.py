@@ -23,7 +23,7 @@ import enum
 from dataclasses import dataclass, field
 from typing import Final
 
-from ftruntime.heartbeat import ON_HOST
+from ftruntime.health.heartbeat import ON_HOST
 from ftruntime.protocol.ids import Step
 
 MAX_SITES: Final = 256  # the oldest is then forgotten

@@ -21,8 +21,8 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from ftruntime.driver.process import AGAIN
-from ftruntime.failure_record import BROKEN_GPU, COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, HANG
-from ftruntime.gpu_health import HARDWARE_TEXT
+from ftruntime.health.failure_record import BROKEN_GPU, COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, HANG
+from ftruntime.health.gpu_health import HARDWARE_TEXT
 from ftruntime.launch.hosts import RankReport
 from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
 from ftruntime.protocol.ids import Position

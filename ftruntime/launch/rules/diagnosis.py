@@ -11,14 +11,14 @@ import signal
 from collections.abc import Mapping
 from typing import Final
 
-from ftruntime._failure_causes import FailureCause, Limit
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import BROKEN_GPU, DAMAGED_CHECKPOINT, DEBUGGER_QUIT, HANG, NEXT_PHASE
-from ftruntime.heartbeat import RankError
+from ftruntime.health.failure_causes import FailureCause, Limit
+from ftruntime.health.failure_record import BROKEN_GPU, DAMAGED_CHECKPOINT, DEBUGGER_QUIT, HANG, NEXT_PHASE
+from ftruntime.health.heartbeat import RankError
+from ftruntime.health.step_count import LOST_PEER
 from ftruntime.launch.hosts import LifeReport, RankReport
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.protocol.leaving import GROWS
-from ftruntime.step_count import LOST_PEER
 
 from .blame import blame
 from .failure import Cause, Ended, Failure

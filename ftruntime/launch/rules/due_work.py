@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ftruntime.heartbeat import DueSteps
+from ftruntime.health.heartbeat import DueSteps
 from ftruntime.protocol.description import some
 from ftruntime.protocol.ids import Step
 

@@ -19,9 +19,9 @@ import enum
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
-from ftruntime._failure_causes import FailureCause, Limit
-from ftruntime.failure_record import BROKEN_GPU, FailureRecord
-from ftruntime.heartbeat import RankError
+from ftruntime.health.failure_causes import FailureCause, Limit
+from ftruntime.health.failure_record import BROKEN_GPU, FailureRecord
+from ftruntime.health.heartbeat import RankError
 from ftruntime.protocol.ids import Position
 
 Fault = Literal["hardware", "hang", "wrong bits", "crash"]

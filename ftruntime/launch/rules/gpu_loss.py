@@ -19,12 +19,12 @@ import signal
 from pathlib import Path
 from typing import Final
 
-from ftruntime.gpu_health import GPU_ERROR_TEXT
+from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
+from ftruntime.control.shrink_rules import read_rules
+from ftruntime.health.gpu_health import GPU_ERROR_TEXT
 from ftruntime.launch.hosts import Hosts
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
-from ftruntime.shrink_rules import read_rules
-from ftruntime.stalled_disk import RUN_FOLDER
 
 from .job_view import ReplicaView
 

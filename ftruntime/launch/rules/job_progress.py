@@ -25,12 +25,12 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
-from ftruntime.failure_record import DATA_DIFFERS, REFUSALS, FailureRecord
+from ftruntime.health.failure_record import DATA_DIFFERS, REFUSALS, FailureRecord
+from ftruntime.health.step_count import StepCount
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Replica, Step
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan
-from ftruntime.step_count import StepCount
 
 MOST_OPEN: Final = 4096  # older failures are forgotten
 

@@ -22,8 +22,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
+from ftruntime.health.step_count import StepCount
 from ftruntime.protocol.ids import Replica
-from ftruntime.step_count import StepCount
 
 from .restart_policy import MOST_DOUBLINGS
 

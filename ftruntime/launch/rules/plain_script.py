@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ftruntime.step_count import Earlier, StepCount
+from ftruntime.health.step_count import Earlier, StepCount
 
 from .failure import Cause, Ended, Failure
 

@@ -31,14 +31,14 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from ftruntime._failure_causes import FailureCause, Limit
-from ftruntime.heartbeat import Condition, DueSteps, RankError, Vitals
-from ftruntime.limits import HANG_S, NOTICE_S
+from ftruntime.health.failure_causes import FailureCause, Limit
+from ftruntime.health.heartbeat import Condition, DueSteps, RankError, Vitals
+from ftruntime.health.limits import HANG_S, NOTICE_S
+from ftruntime.health.step_count import StepCount
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.ending import main_replica
 from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import Incarnation, Lineage, MemberId, Position, Replica, Step
-from ftruntime.step_count import StepCount
 
 from ._blocked_exit import BlockedExit
 from .due_work import DueWork

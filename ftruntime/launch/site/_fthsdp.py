@@ -100,4 +100,4 @@ def call_hook(function: str, *arguments: object) -> None:
             raise ImportError(f"{sys.executable} has no {error.name}: install fthsdp there") from error
         getattr(module, function)(*arguments)
 
-    _import("ftruntime.after_import", fromlist=["when_imported"]).when_imported("torch", call)
+    _import("ftruntime.system.after_import", fromlist=["when_imported"]).when_imported("torch", call)

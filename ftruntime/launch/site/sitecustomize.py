@@ -21,7 +21,7 @@ if _paths.count(_HERE) > _has_hook:
     if not os.environ["PYTHONPATH"]:
         del os.environ["PYTHONPATH"]
     if importlib.util.find_spec("ftruntime") is not None:
-        importlib.import_module("ftruntime.launched_rank").prepare_rank()
+        importlib.import_module("ftruntime.launch.ranks.launched_rank").prepare_rank()
 
 # Run the environment's own module of this name, which this file has hidden.
 _spec = PathFinder.find_spec(__name__, _others)

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 from ftruntime.wire.descriptors import internet_sockets
 
 AGAIN_S: Final = 0.1  # torch may have connected once more

@@ -21,10 +21,10 @@ from ftruntime.checkpoints.job_note import HookEffect, RecordedStep
 from ftruntime.checkpoints.object_path import location
 from ftruntime.driver import Work
 from ftruntime.driver.device.rank_state import RankState
-from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.description import Differences
 from ftruntime.protocol.proof import Result
+from ftruntime.system.memory import Bytes
 from ftruntime.train.checkpoints._edits import Edits
 from ftruntime.train.checkpoints.restore import copy_of, load_state
 from ftruntime.train.loop.body import Body

@@ -15,7 +15,7 @@ from ftruntime.checkpoints.catalogue import BadCheckpoint, read_shard
 from ftruntime.checkpoints.job_note import RecordedStep
 from ftruntime.checkpoints.object_path import location
 from ftruntime.driver.compute_memory import block_check
-from ftruntime.memory import Bytes
+from ftruntime.system.memory import Bytes
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.replica_collectives import distinct
 from ftruntime.train.state.state_sample import stride_of

@@ -11,7 +11,7 @@ import msgspec
 
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.notes import create_note, read_note
-from ftruntime.failure_record import DATA_DIFFERS, FailureRecord, write_failure
+from ftruntime.health.failure_record import DATA_DIFFERS, FailureRecord, write_failure
 from ftruntime.protocol.description import Program, differing
 from ftruntime.train.checkpoints.initial_state import mark_start
 from ftruntime.train.feeds import Feed

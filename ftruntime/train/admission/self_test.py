@@ -20,7 +20,7 @@ from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.request_counts import MOST_PEERS
 from ftruntime.driver import Driver, Work
 from ftruntime.driver.process import AGAIN, FOR_GOOD, exit_at_once
-from ftruntime.failure_record import COMPUTES_DIFFERENTLY, FailureRecord, write_failure
+from ftruntime.health.failure_record import COMPUTES_DIFFERENTLY, FailureRecord, write_failure
 from ftruntime.observe import inform, say, say_error
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.admission import UNDO

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
-from ftruntime.memory import Bytes
 from ftruntime.protocol.description import some
+from ftruntime.system.memory import Bytes
 from ftruntime.train.model.replica_collectives import distinct_each
 from ftruntime.train.state._object_pairs import is_scheduler, merged, names_by_position, paired, regrouped
 from ftruntime.train.state.objects import StateObject

@@ -16,8 +16,8 @@ from torch.distributed.checkpoint.storage import WriteResult
 
 from ftruntime.checkpoints.catalogue import data_of
 from ftruntime.checkpoints.shared_files import SharedFile
-from ftruntime.memory import Bytes
 from ftruntime.observe import say
+from ftruntime.system.memory import Bytes
 
 from .tensor_files import FileTask, TensorWriter, in_streams
 

@@ -32,11 +32,11 @@ from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.phase_ends import PhaseEnd
 from ftruntime.checkpoints.runs import INITIAL
 from ftruntime.driver.handlers.checkpoint_writer import USUAL_BPS
-from ftruntime.formats import refusal_of_json
 from ftruntime.observe import inform, say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.threads import RankThread
+from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.threads import RankThread
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.replica_collectives import at_first_rank
 from ftruntime.train.state.trainee import TorchTrainee

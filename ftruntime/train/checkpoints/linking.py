@@ -31,7 +31,7 @@ from ftruntime.checkpoints.object_path import as_object
 from ftruntime.driver.checksums import streamed_check
 from ftruntime.driver.compute_memory import host_pieces
 from ftruntime.observe import inform
-from ftruntime.threads import thread_pool
+from ftruntime.system.threads import thread_pool
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.replica_collectives import at_first_rank, largest
 from ftruntime.train.state.trainee import TorchTrainee

@@ -29,7 +29,7 @@ from ftruntime.checkpoints.catalogue import (
     format_of,
     read_sums,
 )
-from ftruntime.formats import refusal_of_json
+from ftruntime.system.formats import refusal_of_json
 from ftruntime.train.model.tensor_memory import local
 from ftruntime.train.state.state_tensor import PER_RANK
 

@@ -21,9 +21,9 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.driver.checksums import range_check
 from ftruntime.driver.compute_memory import host_copy
-from ftruntime.memory import Bytes
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.memory import Bytes
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import distinct, first_given, largest

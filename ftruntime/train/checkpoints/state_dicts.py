@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
-from ftruntime.memory import Bytes
+from ftruntime.system.memory import Bytes
 from ftruntime.train.model.accelerator import host_mesh
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.replica_collectives import distinct

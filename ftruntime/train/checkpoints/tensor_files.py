@@ -48,7 +48,7 @@ from ftruntime.checkpoints.catalogue import (
 from ftruntime.checkpoints.object_path import Write, as_object
 from ftruntime.checkpoints.request_counts import MAX_STREAMS, RANGE_BYTES, RANGES, STREAM_BYTES
 from ftruntime.driver.checksums import HASHED_BYTES
-from ftruntime.threads import thread_pool
+from ftruntime.system.threads import thread_pool
 from ftruntime.train.model.boxes import Box
 from ftruntime.train.torch_internals import StorageInfo
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ftruntime.checkpoints.object_path import as_object
-from ftruntime.stalled_disk import DiskCalls
+from ftruntime.checkpoints.stalled_disk import DiskCalls
 
 
 class Markers:

@@ -11,10 +11,10 @@ from typing import Any, Final, NamedTuple
 from torch.utils.data import Dataset, IterableDataset
 
 from ftruntime.data.order import random_bits, shuffled
-from ftruntime.formats import FIRST, refusal
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.skips import merged
+from ftruntime.system.formats import FIRST, refusal
 
 HISTORY: Final = "mixture"  # begins the keys of a mixture in the feed's state
 FORMAT: Final = 2  # of those keys. 1 has no skips, and no key for its number

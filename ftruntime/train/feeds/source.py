@@ -13,7 +13,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Plan, beginning
-from ftruntime.threads import thread_pool
+from ftruntime.system.threads import thread_pool
 
 from .content import sampled
 from .damage import Damage, DamageLimit, read_or_damage

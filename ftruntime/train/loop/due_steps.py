@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from ftruntime.heartbeat import DueSteps
+from ftruntime.health.heartbeat import DueSteps
 
 KEPT: Final = 16  # of each kind of entry; the launcher reads them every second
 

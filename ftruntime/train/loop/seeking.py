@@ -21,7 +21,7 @@ import psutil
 
 from ftruntime.driver import Driver, Work
 from ftruntime.driver.worker import Purpose
-from ftruntime.limits import hang_seconds
+from ftruntime.health.limits import hang_seconds
 from ftruntime.observe import inform
 from ftruntime.protocol.events import Reading
 from ftruntime.protocol.head import Head

@@ -10,7 +10,7 @@ from typing import Final
 import psutil
 
 from ftruntime.driver.process import exit_at_once
-from ftruntime.limits import HANG_S
+from ftruntime.health.limits import HANG_S
 
 from .environment import under_torchrun
 

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import msgspec
 
-from ftruntime import plugins
 from ftruntime.checkpoints.object_path import is_url, location
+from ftruntime.health.step_count import VARIABLE as STEP_COUNT
 from ftruntime.observe import Observe, observed
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.proximity import Place
-from ftruntime.step_count import VARIABLE as STEP_COUNT
 from ftruntime.stores import Where, where
+from ftruntime.system import plugins
 
 SUMS = ("ring", "ftar", "nccl")
 EXAMPLE = "export FTHSDP_REPLICA=0 FTHSDP_REPLICAS=3 FTHSDP_STORE=host:29600 FTHSDP_TOKEN=..."

@@ -17,10 +17,10 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, Final
 
-from ftruntime._file_limit import raise_file_limit
+from ftruntime.control.shrink_rules import ShrinkRules, write_rules
 from ftruntime.driver import Work
 from ftruntime.driver.process import AGAIN, FOR_GOOD
-from ftruntime.failure_record import (
+from ftruntime.health.failure_record import (
     JOB_REFUSED,
     FailureRecord,
     finished_record,
@@ -29,14 +29,14 @@ from ftruntime.failure_record import (
     note_debugger_quit,
     write_failure,
 )
-from ftruntime.heartbeat import RankError
+from ftruntime.health.heartbeat import RankError
 from ftruntime.launch.ranks._exit_watch import exit_watch, is_clean_exit
-from ftruntime.launched_rank import script_end_hooks
+from ftruntime.launch.ranks.launched_rank import script_end_hooks
 from ftruntime.observe import echo, say, say_error
 from ftruntime.observe._error_lines import cause_and_status, line_of, line_of_script
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.shrink_rules import ShrinkRules, write_rules
+from ftruntime.system.file_limit import raise_file_limit
 
 from .frame_variables import variables_of
 from .standalone import launched

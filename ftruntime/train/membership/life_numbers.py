@@ -17,9 +17,9 @@ import msgspec
 import torch.distributed as dist
 from torch.distributed import PrefixStore, Store
 
+from ftruntime.control.preflight import refuse_second
 from ftruntime.driver.handlers.wait_reports import LATE_TICKS, REPEAT_TICKS, TICK_S, StartupWait
-from ftruntime.launch.preflight import refuse_second
-from ftruntime.limits import hang_seconds
+from ftruntime.health.limits import hang_seconds
 from ftruntime.observe import say
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sysconfig
 from typing import Final
 
-from ftruntime.copies import PACKAGES
+from ftruntime.plain_script.copies import PACKAGES
 
 STANDARD: Final = sysconfig.get_path("stdlib")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from ftruntime.control.head_change import ANSWER_S, HeadChange
 from ftruntime.driver import Driver
-from ftruntime.launch.orders.head_change import ANSWER_S, HeadChange
 from ftruntime.protocol import steering
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head

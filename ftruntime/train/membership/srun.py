@@ -18,7 +18,7 @@ from typing import Final
 import psutil
 import torch.distributed as dist
 
-from ftruntime.limits import hang_seconds
+from ftruntime.health.limits import hang_seconds
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores.tcp.guarded import GuardedStore

@@ -12,14 +12,14 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.launch.orders.leader_requests import Teller
+from ftruntime.control.leader_requests import Teller
 from ftruntime.observe import inform
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores._in_memory import InMemoryStore
 from ftruntime.stores.query import Connect
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 from ftruntime.train.model.replica_collectives import at_first_rank, first_given, of_first_rank
 from ftruntime.wire import Endpoint, Loop, checked_token
 from ftruntime.wire.interface import local_address

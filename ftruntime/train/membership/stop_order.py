@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 
+from ftruntime.control.head_change import HeadChange, Outcome
 from ftruntime.driver import Driver
-from ftruntime.launch.orders.head_change import HeadChange, Outcome
 from ftruntime.protocol import steering
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head

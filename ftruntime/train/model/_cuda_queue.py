@@ -14,7 +14,7 @@ from ftruntime.ftar.library._revoke import revoke
 from ftruntime.ftar.library.collective import _set_timeout
 from ftruntime.ftar.waiting import one_line
 from ftruntime.observe import say
-from ftruntime.threads import RankThread
+from ftruntime.system.threads import RankThread
 from ftruntime.train.torch_internals import has_static_launches
 
 FLAGS: Final = 4096  # more than a stream can have pending

@@ -21,12 +21,12 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from ftruntime.driver.compute_memory import ComputeMemory, OnHost
 from ftruntime.ftar.device.cuda_driver import active_context, ignore_graph_captures
-from ftruntime.memory import Bytes, Pool
 from ftruntime.observe import say
 from ftruntime.protocol.config import Ftar
 from ftruntime.rank_memory import slot_bytes
 from ftruntime.seams import AllReduce
-from ftruntime.threads import choose_device
+from ftruntime.system.memory import Bytes, Pool
+from ftruntime.system.threads import choose_device
 
 from ._broken_driver import require_working_driver
 from ._cuda_queue import CudaQueue

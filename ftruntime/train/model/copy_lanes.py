@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from ftruntime.threads import thread_pool
+from ftruntime.system.threads import thread_pool
 
 from .pinned_memory import pinned_tensor
 

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from ftruntime.ftar.device.cuda_driver import active_context, pin
-from ftruntime.memory import MAPPED, Bytes, mapped
+from ftruntime.system.memory import MAPPED, Bytes, mapped
 
 
 def pinned(size: int) -> Bytes:

@@ -22,7 +22,7 @@ from ftruntime.checkpoints.deadline import request
 from ftruntime.checkpoints.job_note import ARGUMENTS, SEED, VARIABLE
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.checkpoints.runs import INITIAL, Run, run_of
-from ftruntime.failure_record import _JOB_FINISHED, FailureRecord, write_failure
+from ftruntime.health.failure_record import _JOB_FINISHED, FailureRecord, write_failure
 from ftruntime.protocol.description import CHOSEN_SEED, Program, some
 from ftruntime.protocol.ledger import exhausted
 from ftruntime.resume.experiment import (

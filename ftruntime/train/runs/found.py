@@ -27,7 +27,7 @@ from ftruntime.checkpoints.runs import (
     write_run,
 )
 from ftruntime.checkpoints.unlisted import with_unlisted
-from ftruntime.launch.preflight import leaders_answer
+from ftruntime.control.preflight import leaders_answer
 from ftruntime.log.noted_config import noted_config
 from ftruntime.observe import say
 from ftruntime.protocol.config import JobConfig, Origin, setting_of

@@ -21,7 +21,7 @@ from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
 from ftruntime.checkpoints.catalogue import is_restorable, step_in
 from ftruntime.checkpoints.jobs import last_written
 from ftruntime.checkpoints.runs import INITIAL, Run, run_of
-from ftruntime.failure_record import DAMAGED_CHECKPOINT, FailureRecord, write_failure
+from ftruntime.health.failure_record import DAMAGED_CHECKPOINT, FailureRecord, write_failure
 from ftruntime.observe import inform, say
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.config import JobConfig, Origin, check

@@ -30,8 +30,8 @@ from ftruntime.checkpoints.phase_ends import (
 )
 from ftruntime.checkpoints.runs import run_of
 from ftruntime.driver.process import AGAIN
-from ftruntime.failure_record import NEXT_PHASE, FailureRecord, write_failure
-from ftruntime.limits import hang_seconds
+from ftruntime.health.failure_record import NEXT_PHASE, FailureRecord, write_failure
+from ftruntime.health.limits import hang_seconds
 from ftruntime.observe import inform, say
 from ftruntime.protocol.ending import main_replica
 from ftruntime.protocol.errors import ConfigError

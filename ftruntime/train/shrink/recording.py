@@ -10,11 +10,11 @@ from pathlib import Path
 import msgspec
 import torch.distributed as dist
 
+from ftruntime.control.shrink_rules import ShrinkRules, read_rules, write_rules
 from ftruntime.driver import Work
 from ftruntime.driver.device.gradient_blocks import weighted
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.shrink_rules import ShrinkRules, read_rules, write_rules
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.boxes import shardings_of
 from ftruntime.train.model.replica_collectives import gathered

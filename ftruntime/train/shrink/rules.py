@@ -10,10 +10,10 @@ from torch import nn, optim
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
+from ftruntime.control.shrink_rules import ShrinkRules
 from ftruntime.observe import say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.shrink_rules import ShrinkRules
 from ftruntime.train.feeds.drawn import RandomBatches
 from ftruntime.train.feeds.indexed import IndexedFeed
 from ftruntime.train.feeds.source import SourceFeed

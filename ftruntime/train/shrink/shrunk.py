@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ftruntime.checkpoints import BadCheckpoint, folder_of
 from ftruntime.checkpoints.runs import INITIAL, read_run
+from ftruntime.control.shrink_rules import read_rules
 from ftruntime.driver import Driver, Settings, Work
 from ftruntime.driver.joint_worker import JointWork, JointWorker
 from ftruntime.observe import observed
@@ -22,7 +23,6 @@ from ftruntime.protocol.description import packed
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.shrink import ShrunkLayout, owned_positions
-from ftruntime.shrink_rules import read_rules
 from ftruntime.train.admission.coming_test import will_be_compared
 from ftruntime.train.execution import Execution
 from ftruntime.train.membership.environment import Environment

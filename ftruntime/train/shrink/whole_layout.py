@@ -9,9 +9,9 @@ from typing import Any, Final
 import msgspec
 
 from ftruntime.checkpoints.catalogue import durable
-from ftruntime.formats import HEADER_BYTES, header, refusal_of_blocks
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ledger import SampleRange
+from ftruntime.system.formats import HEADER_BYTES, header, refusal_of_blocks
 from ftruntime.train.membership.failure_report import LayoutError
 from ftruntime.train.model.boxes import Sharding
 

@@ -16,7 +16,7 @@ import torch
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.observe import say
-from ftruntime.threads import thread_pool
+from ftruntime.system.threads import thread_pool
 from ftruntime.train.torch_internals import register_pytree_node
 
 

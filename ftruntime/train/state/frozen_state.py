@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from ftruntime.driver.compute_memory import ComputeMemory, host_copy
-from ftruntime.memory import Bytes
 from ftruntime.protocol.save_turns import DEADLINE_S, RETRY_S
+from ftruntime.system.memory import Bytes
 from ftruntime.train.model.accelerator import as_tensor
 from ftruntime.train.model.tensor_memory import bytes_of, local
 

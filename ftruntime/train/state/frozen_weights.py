@@ -17,7 +17,7 @@ import torch
 
 from ftruntime.driver.checksums import range_check
 from ftruntime.driver.compute_memory import ComputeMemory, OnHost, block_check, host_copy
-from ftruntime.memory import Bytes, mapped
+from ftruntime.system.memory import Bytes, mapped
 from ftruntime.train.model.tensor_memory import bytes_of, local
 
 from .state_sample import stride_of

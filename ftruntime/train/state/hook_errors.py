@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ftruntime.failure_record import is_debugger_quit, mark_hook_error
+from ftruntime.health.failure_record import is_debugger_quit, mark_hook_error
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.tensor_memory import local

@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ftruntime.memory import Bytes
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.memory import Bytes
 from ftruntime.train.membership.failure_report import final_refusals
 from ftruntime.train.model.bucket_groups import WRAPPERS, local
 from ftruntime.train.model.tensor_memory import bytes_of, parameter_tensors

@@ -2,7 +2,7 @@
 
 import sys
 
-from ftruntime.after_import import when_imported
+from ftruntime.system.after_import import when_imported
 
 
 def load(name):
@@ -18,7 +18,7 @@ def install_gpus():
 
 
 def install_ftar(machine):
-    platform = load("emulator.rehearsal.mock_ftar").MockPlatform(machine)
+    platform = load("emulator.dry_run.mock_ftar").MockPlatform(machine)
     sys.modules["ftruntime.ftar.backends"].platform = platform
 
 

@@ -10,7 +10,7 @@ from typing import Any, get_args
 import click
 import msgspec
 
-from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError
+from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError
 from tests.tools.explore import Bounds, Report
 from tests.tools.explore.bounds import Start
 from tests.tools.explore.search import Search, report_of

@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 from typing import NamedTuple
 
-from ftruntime.limits import HANG_S
+from ftruntime.health.limits import HANG_S
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m

@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import hashlib
 
-from emulator.job.ftar_model import GIVE_UP, FtarModel
+from emulator.virtual.job.ftar_model import GIVE_UP, FtarModel
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol.config import JobConfig

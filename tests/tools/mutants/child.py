@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from .bend import bend
+from .killing_cases import Witness, witnesses
 from .table import bent_sources, mutants
-from .witnesses import Witness, witnesses
 
 MOST_SECONDS = 10.0  # for one case; a mutant that makes a job loop counts as caught
 
@@ -78,9 +78,9 @@ def _apply(name: str) -> None:
 
 
 def _hunt(name: str, seed: int, schedules: int) -> Hunted:
+    from emulator.fuzz.campaign import judged
+    from emulator.fuzz.run import many
     from faultinject.fuzz import draw_case
-    from fthsdp.selftest.fuzz.campaign import judged
-    from fthsdp.selftest.fuzz.run import many
 
     with many() as ran:
         for found in judged(seed, range(schedules), ran, MOST_SECONDS):
@@ -92,8 +92,8 @@ def _hunt(name: str, seed: int, schedules: int) -> Hunted:
 
 def labels_of(case: dict[str, Any]) -> tuple[str, ...]:
     """Run a stored fuzzing case on the protocol as this process has it, and return what fails."""
+    from emulator.fuzz.run import judge
     from faultinject.fuzz import Case
-    from fthsdp.selftest.fuzz.run import judge
 
     return judge(msgspec.convert(case, Case), MOST_SECONDS).labels
 
@@ -107,8 +107,8 @@ def _witnessed(outlived: Hunted) -> Hunted:
 def _counted(found: Hunted, seed: int, schedules: int, seconds: float) -> Hunted:
     """Return ``found`` with a count of the fuzzing cases that catch the mutant. To count them, run the cases
     that were not tried yet, for at most ``seconds``."""
+    from emulator.fuzz.run import judge, many
     from faultinject.fuzz import draw_case
-    from fthsdp.selftest.fuzz.run import judge, many
 
     failed = int(bool(found.labels) and not (found.witnessed or found.states or found.exhibits))
     counted, until = schedules, time.monotonic() + seconds

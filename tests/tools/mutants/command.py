@@ -12,15 +12,15 @@ from typing import Any, NamedTuple
 
 import click
 
+from emulator.virtual.pool import PoolError, process_pool
 from fthsdp.cli import to_write
-from fthsdp.pool import PoolError, process_pool
-from ftruntime.command_line import INTERRUPTED, OK, WRONG, UserError
 from ftruntime.compiled import VARIABLE
+from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError
 
 from .child import Hunted, confront, hunt, labels_of
+from .killing_cases import FILE, witnesses, write_witnesses
 from .page import beside, page, survivors
 from .table import Mutant, StaleMutant, bent_sources, mutants
-from .witnesses import FILE, witnesses, write_witnesses
 
 SCHEDULES = 500
 STATES = 3_000  # of each job: most violations that an exploration finds come within a few thousand

@@ -9,8 +9,8 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from tests.tools.emulator_museum import exhibits
-from tests.tools.museum import Player, files, read, violations_without
+from tests.tools.emulator_regressions import exhibits
+from tests.tools.regressions import Player, files, read, violations_without
 
 
 def caught_by_exhibits(only: str = "") -> tuple[int, str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from emulator.results.summary import release
+from emulator.virtual.results.summary import release
 
 from .child import Hunted
 from .table import Mutant
@@ -69,8 +69,8 @@ INTRODUCTION = """\
 
 Each mutant takes one safeguard out of the protocol ([how](../../CONTRIBUTING.md#mutants)). Its witness is the
 case that has caught it before: a drawn schedule, the exploration of a small job, or one of
-the exhibits of the [museum](../../tests/tools/museum/README.md) and of
-[the emulator's museum](../../tests/tools/emulator_museum/README.md).
+the exhibits of the [museum](../../tests/tools/regressions/README.md) and of
+[the emulator's museum](../../tests/tools/emulator_regressions/README.md).
 This page was written by fthsdp {version}, with
 
 ```sh

@@ -1,0 +1,351 @@
+"""Carries a dry run out and judges it, for ``fthsdp run`` and ``fthsdp launch``."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+import shutil
+import sys
+import textwrap
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import click
+
+from emulator.dry_run import _story, step_time, summary
+from emulator.dry_run._attempts import Attempts
+from emulator.dry_run._load_bounds import measured_load
+from emulator.dry_run._shared_gpus import shared_usages
+from emulator.dry_run._situations import reach_of
+from emulator.dry_run.faults import has_struck, missed_occasions, victims
+from emulator.dry_run.for_forecast import write_planning
+from emulator.dry_run.full_scale import write_emulation
+from emulator.dry_run.memory_fit import Fit, has_idle_optimizer, mock_error, usages_in
+from emulator.dry_run.progress import OUTPUT, PROGRESS
+from emulator.dry_run.report import (
+    Report,
+    Sizes,
+    Stall,
+    Stopped,
+    Substitute,
+    Unexamined,
+    read_reports,
+    report,
+    take_reports,
+)
+from emulator.dry_run.scratch.setup import keep_written, read_notes
+from emulator.dry_run.settings import Rehearsal
+from emulator.dry_run.user_tests import deliver_reports
+from emulator.gpu.models import model_name
+from faultinject import kind_of
+from faultinject._situations import Recogniser, unmet_line
+from faultinject.checker.guarantees import HELD, NOT_EXERCISED, gradient_lines, plural, untested_gradients
+from faultinject.checker.lost import rounds_text
+from faultinject.journals.verdict import CONVERGENCE, judge, limit_convergence
+from faultinject.run_faults import SAVE_POINTS
+from ftruntime.protocol.description import some
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.command_line import OK, WRONG, one_line
+
+NOT_TESTED: Final = 3  # an exit status
+REPORT: Final = "report.txt"  # in the job's folder
+PREFIX: Final = "dry run: "  # of our lines, where the program prints its own too
+SHOWN_LINES: Final = 20  # of the output of a job that has failed
+IDLE: Final = (
+    "it made an optimizer and never stepped it; if it found the checkpoint of a finished run, "
+    "give it another output folder"
+)
+NOISE: Final = re.compile(
+    r"\S+ \S+ INFO |frame #\d+: |Exception raised from |\[[WI]\d+ |\s*$"
+    r"|.* replica \d+ waits for nodes: 0 of \d+ are free$"  # the launcher starts before its nodes
+)
+
+
+class Checked(NamedTuple):
+    """What ``fthsdp check`` has found: its JSON, a line for each problem, examples of the violations, and
+    what a job without any has shown about its ``gradients``, and what was left ``untested``."""
+
+    result: dict[str, Any] | None = None
+    problems: Sequence[str] = ()
+    violations: Sequence[str] = ()
+    gradients: Sequence[str] = ()
+    untested: Sequence[str] = ()
+
+
+class Result(NamedTuple):
+    """The word that sums a dry run up, and the time that it took."""
+
+    outcome: str
+    seconds: float
+
+    def __str__(self) -> str:
+        return f"{self.outcome} {'in' if self.outcome == 'PASSED' else 'after'} {self.seconds:.0f} s"
+
+
+def check_writable(option: str, file: Path | None) -> None:
+    if file and (file.is_dir() or not file.absolute().parent.is_dir()):
+        raise ConfigError(f"{option} {file} cannot be written: name a file in a folder that exists")
+
+
+def announce(rehearsal: Rehearsal) -> None:
+    """Say which job with replicas starts. A program without replicas speaks for itself."""
+    if not rehearsal.replicas:
+        click.echo(f"{PREFIX}starting your program on mock GPUs ({rehearsal.gpus})", err=True)
+        return
+    faults = f", with {plural(len(rehearsal.faults), 'fault')} to inject" if rehearsal.faults else ""
+    size = f"{plural(rehearsal.replicas, 'replica')} x {plural(rehearsal.ranks, 'rank')}"
+    click.echo(f"Starting {size} on mock {model_name(rehearsal.gpus).upper()} GPUs{faults}", err=True)
+
+
+def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None, keep: bool) -> int:
+    """Run ``launch``, print its verdict, and return the exit status. With ``keep``, its folder stays."""
+    for file in filter(None, (json_file, timing.trace_file)):
+        file.unlink(missing_ok=True)  # an earlier result must not pass for this one
+    began_s = time.monotonic()
+    status = WRONG
+    checked = Checked()
+    rehearsal = launch.rehearsal
+    try:
+        status = launch.run()
+        if rehearsal.replicas:
+            checked = check_job(launch.rehearsal, status)
+    except KeyboardInterrupt:
+        report(rehearsal.folder, Stopped())
+        raise
+    finally:  # after Ctrl-C too
+        rehearsal = launch.rehearsal
+        notes = read_notes(rehearsal.folder)
+        deliver_reports(rehearsal.command, rehearsal.folder)
+        written = keep_written(rehearsal.folder) if keep else None
+        reports = take_reports(rehearsal.folder)
+        reports += list(shared_usages(rehearsal, reports))
+        reports += [Substitute("uploads", f"dropped: {some([*notes.dropped])}")] if notes.dropped else []
+        refusal = notes.refusal(has_failed=status != OK)
+        problems = list(summary.problems(rehearsal, reports, failed=status != OK))
+        step = step_time.predict_step(rehearsal.folder, timing, keep)
+        is_disturbed = step is None and any(usage.disturbed_steps for usage in usages_in(reports))
+        trained = step is not None or (is_disturbed and any(usage.steps > 1 for usage in usages_in(reports)))
+        fit = summary.fit(rehearsal, reports, failed=status != OK, trained=trained)
+        problems += [fit.problem] if fit.problem else []
+        if has_idle_optimizer(reports) and not (status or refusal or problems or checked.problems):
+            refusal = IDLE
+        problems[:0] = [f"the script was not tested: {refusal}"] if refusal else []
+        is_cut_short = step is None and status != OK and (rehearsal.replicas or Stopped() in reports)
+        answer = [] if is_cut_short else [step_time.headline(step, is_disturbed)]
+        details = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
+        if rehearsal.replicas and (step is None or step.mostly_guessed):
+            answer, details = [], [*answer, *details]
+        if (
+            fit.host is not None
+            and fit.subject != "host memory"
+            and not (rehearsal.replicas and fit.host.fits)
+        ):
+            answer.append(f"host memory: {fit.host.verdict}")
+        answer += [*summary.shard_lines(reports), *notes.lines]
+        answer += [f"The script's files are in {_short(written)}"] if written else []
+        if load := measured_load(rehearsal):
+            problems += load.problems()
+            details += [load.headline(), *load.lines()]
+        result = Result(
+            _outcome(status, reports, refusal, [*problems, *checked.problems]), time.monotonic() - began_s
+        )
+        if rehearsal.replicas and any(rehearsal.folder.iterdir()):
+            passed = status == OK and not (problems or checked.problems)
+            write_planning(rehearsal, reports, fit, step, checked.result if passed else None)
+            if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
+                settings = shlex.quote(str(write_emulation(rehearsal, sizes)))
+                details.append(f"to see what these faults cost in time: fthsdp emulate --config {settings}")
+            answer += summary.memory_figures(reports) if fit.fits is False else ()
+            if status != OK:
+                _show_last_errors(rehearsal.folder)
+            if checked.result or status != OK:  # or else the check was refused or interrupted
+                conclude(
+                    rehearsal,
+                    reports,
+                    checked,
+                    result,
+                    fit,
+                    problems=problems,
+                    answer=answer,
+                    details=details,
+                )
+        elif reports or refusal:
+            lines = [*problems, "; ".join([f"{fit.subject}: {fit.verdict}", *fit.doubts]), *answer, *details]
+            _conclude_program(rehearsal, reports, result, lines, keep)
+        else:
+            for line in problems:
+                click.echo(f"{PREFIX}{one_line(line)}", err=True)
+    if result.outcome == "NOT TESTED":
+        status = NOT_TESTED
+    problems += [*checked.problems, *checked.violations]
+    status = status or (WRONG if problems else OK)
+    for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
+        file.write_bytes(
+            summary.as_json(rehearsal, reports, problems, status, step, fit, checked.result, load)
+        )
+    return status
+
+
+def _outcome(status: int, reports: Sequence[Report], refusal: str, problems: Sequence[str]) -> str:
+    if refusal or (status and mock_error(reports)):
+        return "NOT TESTED"
+    if status and Stopped() in reports and not problems:
+        return "STOPPED"
+    return "FAILED" if status or problems else "PASSED"
+
+
+def check_job(rehearsal: Rehearsal, status: int) -> Checked:
+    """Check a job that has ended well, or has stalled after its first step, and begin its ``REPORT``."""
+    folder = rehearsal.folder
+    reports = read_reports(folder)
+    has_stalled = any(isinstance(report, Stall) for report in reports)
+    (folder / REPORT).unlink(missing_ok=True)
+    if status != OK and not (has_stalled and (folder / PROGRESS).exists()):
+        return Checked()
+    if rehearsal.command and summary.largest_sizes(reports) is None:  # a launcher has no command
+        raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")
+    click.echo("Checking the event logs", err=True)
+    recogniser = Recogniser()
+    verdict = judge(folder, recogniser.watch)
+    if rehearsal.folded:
+        verdict.caveats.append(
+            "placeholder ranks have no data loader, so only the indices of their samples were checked"
+        )
+    verdict.caveats.extend(_missed(rehearsal))
+    result = verdict.as_json() | reach_of(rehearsal, recogniser)
+    _name_witnesses(result, reports)
+    with (folder / REPORT).open("w") as file, contextlib.redirect_stdout(file):
+        verdict.show(result["guarantees"])
+    problems = [f"the check has failed: {line}" for line in verdict.result.failures]
+    if rehearsal.command and (rounds := verdict.result.evidence.unjudged_rounds):
+        # All ranks ran on this host, which has not failed, so what their journals lack has not happened.
+        problems.append(f"the check has failed: a rank has not logged its part in {rounds_text(rounds)}")
+    for replica in sorted(_must_return(rehearsal).intersection(verdict.result.evidence.unreturned)):
+        problems.append(
+            f"replica {replica} never trained again; if the job ended first, move the fault earlier"
+        )
+    firsts = [found.violations[0].message for found in verdict.result.invariants.values() if found.violations]
+    evidence = verdict.result.evidence
+    untested = untested_gradients(evidence)
+    result["caveats"] = [*result["caveats"], f"not tested: {untested}"]
+    return Checked(result, problems, firsts, [] if firsts else gradient_lines(evidence), [untested])
+
+
+def _must_return(rehearsal: Rehearsal) -> set[int]:
+    """Return the replicas that must train again. A save may outlast the last step, and so may its faults."""
+    at_saves = (
+        fault
+        for index, fault in enumerate(rehearsal.faults)
+        if fault.point in SAVE_POINTS and has_struck(rehearsal.folder, index)
+    )
+    return rehearsal.targets.difference(*(victims(fault, rehearsal.shape) for fault in at_saves))
+
+
+def _missed(rehearsal: Rehearsal) -> Iterator[str]:
+    for index in missed_occasions(rehearsal.folder, rehearsal.faults):
+        fault = rehearsal.faults[index]
+        yield f"faults[{index}] ({kind_of(fault)}) was not injected: its target never reached {fault.point}"
+
+
+def _name_witnesses(result: dict[str, Any], reports: Sequence[Report]) -> None:
+    if names := sorted({report.tensor for report in reports if isinstance(report, Unexamined)}):
+        why = (
+            f"the mock cannot follow how training changes {some(names)}: raise --compute-mib, or try a "
+            "smaller model; the rest of the state was recovered"
+        )
+        limit_convergence(result, NOT_EXERCISED, why)
+    elif any(isinstance(report, Sizes) and report.witnessed for report in reports):
+        checked_on = result["guarantees"][CONVERGENCE]["checked_on"]
+        limit_convergence(result, HELD, f"{checked_on}; one element stood for each large tensor")
+
+
+def _show_last_errors(folder: Path) -> None:
+    if (folder / OUTPUT).exists():
+        with (folder / OUTPUT).open(errors="replace") as output:
+            last = deque((line for line in output if not NOISE.match(line)), SHOWN_LINES)
+        click.echo(f"The last warnings and errors in {_short(folder / OUTPUT)}:", err=True)
+        click.echo("".join(last), err=True, nl=False)
+
+
+def conclude(
+    rehearsal: Rehearsal,
+    reports: Sequence[Report],
+    checked: Checked,
+    result: Result,
+    fit: Fit,
+    *,
+    problems: Sequence[str],
+    answer: Sequence[str],
+    details: Sequence[str],
+) -> None:
+    """End the story of a job with replicas: its chart, the guarantees, what was real, and the ``result``.
+    The ``REPORT`` repeats that with the faults, and adds the ``details``."""
+    folder = rehearsal.folder
+    chart = _story.chart(folder, rehearsal.replicas)
+    verdicts = checked.result["guarantees"] if checked.result else {}
+    rows = [(name, each["verdict"], each["checked_on"]) for name, each in verdicts.items()]
+    notes = [f"problem: {line}" for line in (*problems, *checked.problems, *checked.violations)]
+    if fit.fits:
+        rows.append(("GPU memory", "fits", "; ".join([f"needs {fit.need} per GPU", *fit.doubts])))
+    elif reports:
+        notes.append(f"{fit.subject}: {fit.line}")
+    if fit.host is not None and fit.host.fits:
+        rows.append(("host memory", "fits", fit.host.need))
+    notes += [*(_missed(rehearsal) if checked.result else ()), *answer]
+    if reports:
+        notes += [summary.ranks_line(rehearsal), *checked.gradients]
+        notes.append(summary.substitutes_line(rehearsal, reports, more=checked.untested))
+    notes = [one_line(line) for line in notes]
+
+    file = folder / REPORT
+    parts = (
+        [str(result)],
+        _story.event_lines(folder) or ["No fault was injected."],
+        chart,
+        _table(rows, sys.maxsize),
+        [*notes, *(unmet_line(checked.result.get("situations", {})) if checked.result else ())],
+        ["Details:", *map(one_line, (*details, *summary.parts(rehearsal, reports)))],
+        ["The check of the event logs alone:", file.read_text()] if checked.result else [],
+    )
+    file.write_text("\n\n".join("\n".join(part) for part in parts if part).rstrip() + "\n")
+
+    columns = max(80, shutil.get_terminal_size().columns) if sys.stdout.isatty() else sys.maxsize
+    if chart:
+        click.echo("\n".join(["", *chart]), err=True)
+    if rows:
+        click.echo("\n".join(["", *_table(rows, columns)]))
+    click.echo("\n".join(["", *notes, "", f"{result}. Report: {_short(file)}"]), err=True)
+
+
+def _conclude_program(
+    rehearsal: Rehearsal, reports: Sequence[Report], result: Result, lines: Sequence[str], keep: bool
+) -> None:
+    """Print the verdict on a program without replicas. With ``keep``, write the ``REPORT`` too."""
+    file = rehearsal.folder / REPORT
+    is_clean = result.outcome == "PASSED" and not any(usage.sharing for usage in usages_in(reports))
+    first = f"{result}: no mistake was found" if is_clean else str(result)
+    last = summary.substitutes_line(rehearsal, reports, has_report=keep)
+    if keep:
+        every = (first, *lines, *summary.parts(rehearsal, reports))
+        file.write_text("".join(f"{one_line(line)}\n" for line in every))
+        first += f". Report: {_short(file)}"
+    for line in (first, *lines, last):
+        click.echo(f"{PREFIX}{one_line(line)}", err=True)
+
+
+def _table(rows: Sequence[tuple[str, str, str]], columns: int) -> list[str]:
+    """Align each name, its verdict and what that rests on."""
+    width = max((len(verdict) for _, verdict, _ in rows), default=0)
+    lines = []
+    for name, verdict, evidence in rows:
+        start = f"{name:{len(CONVERGENCE)}}  {verdict:{width}}  "
+        lines += textwrap.wrap(start + evidence, columns, subsequent_indent=" " * len(start))
+    return lines
+
+
+def _short(path: Path) -> Path:
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path

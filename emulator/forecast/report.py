@@ -1,0 +1,181 @@
+"""The report: one self-contained HTML file, with the verdict first."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import date
+from importlib.resources import files
+from typing import Any, NamedTuple
+
+import msgspec
+
+from emulator.forecast.cause_names import EFFECTS
+from ftruntime.observe.serve import style
+from ftruntime.protocol.errors import ConfigError
+
+from . import figures
+from .answer import LONGEST_STALL, Answer, median_of
+from .emulated import away_seconds
+from .first_screen import decision, headline
+from .history import History
+from .job import PlannedJob
+from .labels import label
+from .lanes import Lanes
+from .record import duration_text
+from .seed import SeedResult
+from .spread import percent_format
+from .terminal import basis
+
+
+class Tile(NamedTuple):
+    """Holds one headline figure of the report. ``key`` is its path in summary.json."""
+
+    value: str
+    what: str
+    key: str = ""
+
+
+def check_libraries() -> None:
+    """Raise ConfigError if a library of the report is missing, so that this is known before the runs."""
+    try:
+        import jinja2  # noqa: F401
+        import plotly  # noqa: F401
+    except ImportError as error:
+        raise ConfigError(f'the report needs {error.name}; pip install "fthsdp[validate]"') from None
+
+
+def run_to_draw(runs: Sequence[SeedResult], seeds: int) -> tuple[History | None, Lanes, str]:
+    """Return the timelines of the first of ``runs`` in which a replica fails, and a sentence that says which
+    run that is. The first ``seeds`` of them have the job's own rate of failures."""
+    number = next((number for number, run in enumerate(runs) if run.lanes.slices), None)
+    if number is None:
+        number = next((number for number, run in enumerate(runs) if _has_failure(run.history)), 0)
+    which = (
+        f"This is run {number + 1} of {seeds}{', begun just before a failure' * runs[number].is_early}."
+        if number < min(seeds, len(runs))
+        else "No replica went down in the runs of the seeds, so this run had failures forced on it."
+    )
+    return (runs[number].history, runs[number].lanes, which) if runs else (None, Lanes(), "")
+
+
+def _has_failure(history: History) -> bool:
+    return any(strike.replica >= 0 for strike in history.strikes)
+
+
+def page(found: Answer, history: History | None, lanes: Lanes, command: str, which_run: str = "") -> str:
+    """Return the report as HTML. ``history`` and ``lanes`` are the timelines of an emulated run, if any."""
+    job = found.job
+    return rendered(
+        "page.html",
+        found,
+        _charts(found, history, lanes),
+        job,
+        a=found,
+        title=job.name or f"Forecast for {job.cluster.gpus:,} GPUs",
+        sentence=headline(found),
+        basis=basis(found),
+        decision=decision(found, date.today()),
+        effects=EFFECTS,
+        tiles=_tiles(found),
+        length=duration_text(history.seconds) if history else "",
+        which_run=which_run,
+        gap=_gap(found.gap_seconds),
+        lanes=lanes,
+        amount=_amount,
+        command=command,
+    )
+
+
+def rendered(
+    name: str, summary: Any, charts: dict[str, figures.Figure], job: PlannedJob, **values: Any
+) -> str:
+    """Render the template ``name`` as a self-contained page.
+
+    summary: is embedded in the page as JSON
+    charts:  maps the id of an HTML element to the chart that is drawn in it
+    """
+    import jinja2
+    from plotly.offline import get_plotlyjs
+
+    environment = jinja2.Environment(
+        autoescape=True, undefined=jinja2.StrictUndefined, loader=jinja2.FunctionLoader(_part)
+    )
+    return environment.get_template(name).render(
+        css=_safe(style()),
+        script=_safe(_part("page.js")),
+        plotly=_safe(get_plotlyjs()),
+        summary=_data(summary),
+        specs=_data(charts),
+        figures=charts,
+        version=summary.version,
+        label=label,
+        job=msgspec.json.format(msgspec.json.encode(job), indent=2).decode(),
+        **values,
+    )
+
+
+def _amount(value: float) -> str:
+    """Format a number briefly enough for a table on a phone."""
+    return f"{value / 1e6:,.1f}\N{NO-BREAK SPACE}M" if value >= 1e6 else f"{value:,.0f}"
+
+
+def _gap(seconds: float) -> str:
+    minutes = seconds / 60
+    return f"{minutes:,.0f} minutes" if minutes < 180 else f"{minutes / 60:,.0f} hours"
+
+
+def _part(name: str) -> str:
+    return files(__package__).joinpath("page", name).read_text(encoding="utf-8")
+
+
+def _safe(text: str) -> Any:
+    """Mark trusted text, of this project or of a library, so that it goes into the page unescaped."""
+    from markupsafe import Markup
+
+    return Markup(text)
+
+
+def _data(value: Any) -> Any:
+    """Return JSON with "<" escaped, so that no text from a job file can close the enclosing element."""
+    return _safe(msgspec.json.encode(value).decode().replace("<", "\\u003c"))
+
+
+def _charts(found: Answer, history: History | None, lanes: Lanes) -> dict[str, figures.Figure]:
+    """Return the charts by the id of the element that each is drawn in."""
+    if history is None:
+        return {}
+    charts = {
+        "systems": figures.systems(found),
+        "waterfall": figures.waterfall(found),
+    }
+    if _has_failure(history):
+        charts["timeline"] = figures.timeline(history)
+    if found.gpu_loss:
+        charts["gpu_loss"] = figures.gpu_loss(found.gpu_loss)
+    if lanes.slices:
+        charts["failure"] = figures.around_a_failure(lanes)
+    if found.stalls:
+        charts["stalls"] = figures.durations(found.stalls, "length of the stall", "@lost")
+    if found.catch_ups:
+        charts["catch_ups"] = figures.durations(found.catch_ups, "length of the recovery", "@away")
+    return charts
+
+
+def _tiles(found: Answer) -> list[Tile]:
+    memory = next(check for check in found.capacity if check.name == "GPU memory")
+    gib = Tile(f"{memory.used:,.0f} of {found.job.cluster.hbm_gib:.0f}", "GiB of GPU memory")
+    if found.effective is None:
+        return [gib]
+    mean, low, high = found.effective.mean, found.effective.low, found.effective.high
+    form = percent_format(found.effective, found.job.accept.effective_training_time)
+    stalls = (check.used for check in found.acceptance if check.name == LONGEST_STALL)
+    seen = [*found.stalls, *(kind.stall_seconds for kind in found.kinds)]
+    longest = next(stalls, max([away_seconds(found.job), *seen]))  # one replica waits for its restart
+    returns = Tile(f"{median_of(found.catch_ups) / 60:,.1f} min", "until a restarted replica trains")
+    return [
+        Tile(f"{mean:{form}}", f"goodput; 95% CI {low:{form}} to {high:{form}}", "effective.mean"),
+        Tile(f"{longest:,.0f} s", "longest likely stall"),
+        Tile(duration_text(found.gap_seconds), "between failures"),
+        *([returns] if found.catch_ups else []),
+        gib,
+    ]

@@ -1,0 +1,66 @@
+"""Runs fuzzing cases in one or several processes, and yields their results in order of case number."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from functools import cache
+from itertools import count
+
+from emulator.virtual.pool import LOCAL, in_order
+from faultinject.fuzz import draw_case
+
+from .run import MOST_SECONDS, Verdict, judge, many
+
+BATCH = 8  # cases in one task: less than a second
+
+
+def verdicts(
+    seed: int, jobs: int, schedules: int | None, seconds: float | None, engine: str = LOCAL
+) -> Iterator[Verdict]:
+    """Run fuzzing cases and yield their results in order, up to ``schedules`` cases or for ``seconds``.
+
+    A seed gives the same verdicts with any ``jobs`` and ``engine``. Raises PoolError.
+    """
+    numbers = batches(schedules, None if seconds is None else time.monotonic() + seconds)
+    if engine == LOCAL and jobs == 1:
+        return _here(seed, numbers)
+    return in_order(_batch, seed, numbers, jobs, engine)
+
+
+def batches(schedules: int | None, end: float | None, size: int = BATCH) -> Iterator[range]:
+    for first in count(0, size):
+        beyond = first + size if schedules is None else min(first + size, schedules)
+        if first >= beyond or (end is not None and time.monotonic() >= end):
+            return
+        yield range(first, beyond)
+
+
+def _here(seed: int, batches: Iterator[range]) -> Iterator[Verdict]:
+    with many() as ran:
+        for numbers in batches:
+            yield from judged(seed, numbers, ran)
+
+
+def _batch(seed: int, numbers: range) -> list[Verdict]:
+    return list(judged(seed, numbers, _for_life()))
+
+
+def judged(
+    seed: int, numbers: Iterable[int], ran: Callable[[], None], seconds: float = MOST_SECONDS
+) -> Iterator[Verdict]:
+    """Run the cases ``numbers`` in this process and yield their verdicts, calling ``ran`` after each."""
+    for number in numbers:
+        yield judge(draw_case(seed, number), seconds)
+        ran()
+
+
+@cache
+def _for_life() -> Callable[[], None]:
+    """Tune this worker's garbage collector for short runs. Returns a function to call after each case."""
+    collect: Callable[[], None] = _life.enter_context(many())
+    return collect
+
+
+_life = ExitStack()

@@ -1,0 +1,226 @@
+"""``fthsdp fuzz``: options and output."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+
+from emulator.fuzz.campaign import verdicts
+from emulator.fuzz.failure import ALIKE, FAILURES, FILES, REPORT, smaller, write_failure
+from emulator.fuzz.histories import run_campaign
+from emulator.fuzz.interrupts import heeding
+from emulator.fuzz.replay import replay
+from emulator.fuzz.report import CampaignProgress, show
+from emulator.fuzz.run import Verdict
+from emulator.fuzz.tally import Tally
+from emulator.simulator.client import SimulatorError
+from emulator.virtual.pool import ENGINES, LOCAL, PoolError
+from emulator.virtual.results.summary import release
+from faultinject.fuzz import draw_case, formats
+from ftruntime.compat.torch_version import require_torch
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import MOST_PROCESSES
+from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError
+from ftruntime.system.files import read_bounded, write_atomic
+
+MINUTES = 1.0
+SHRUNK = 10  # failures that are shrunk: those of one campaign often share a bug
+UNFINISHED = b"{}\n"  # marks the folder as a campaign's until the report is written
+OUT_HELP = "Folder for the report and the failures; one that is there must be empty or a campaign's."
+
+
+@click.command()
+@click.option("--minutes", type=float, help=f"Wall time of the search.  [default: {MINUTES:g}]")
+@click.option("--schedules", type=int, help="How many to run, at most; alone: however long it takes.")
+@click.option("--jobs", type=int, default=1, show_default=True, help="Processes that run them.")
+@click.option(
+    "--engine", type=click.Choice(ENGINES), default=LOCAL, show_default=True, help="Where they run."
+)
+@click.option("--seed", type=int, default=0, show_default=True, help="The same seed gives the same cases.")
+@click.option(
+    "--out", type=click.Path(path_type=Path), default=Path("fuzz"), show_default=True, help=OUT_HELP
+)
+@click.option(
+    "--replay",
+    "again",
+    type=click.Path(path_type=Path),
+    help="Run the case of this file again, and no other.",
+)
+@click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
+@click.option("-q", "--quiet", is_flag=True, help="No progress.")
+@click.option("--simulator", is_flag=True, help="Run the whole runtime, under a virtual operating system.")
+def fuzz(
+    minutes: float | None,
+    schedules: int | None,
+    jobs: int,
+    engine: str,
+    seed: int,
+    out: Path,
+    again: Path | None,
+    as_json: bool,
+    quiet: bool,
+    simulator: bool = False,
+) -> int:
+    """Run random schedules of faults over the real protocol, and check every run against the invariants.
+
+    Each case is a small job and a few faults that it is promised to survive. When they are over the job must
+    come to its last step, and no invariant may be violated. A case that fails is shrunk and written to
+    OUT/failures/NUMBER, with the command that replays it.
+
+    A campaign of 3,000 schedules or more must also have drawn every kind of fault and reached every fault
+    point ("fthsdp faults list").
+
+    With --simulator, each case is a history of several launches, with the shipped launcher, nodes, store,
+    checkpoints and Trainer, and is judged by what a user would see (emulator/simulator/README.md).
+
+    Exit status: 0 all is well; 1 a case failed, or something was never reached; 2 bad input; 130 interrupted
+    with Ctrl-C (what was done until then is reported).
+
+    \b
+    Examples:
+      fthsdp fuzz --minutes 10 --jobs 2
+      fthsdp fuzz --simulator --minutes 10 --jobs 2
+      fthsdp fuzz --schedules 500 --seed 7 --out fuzz-7
+      fthsdp fuzz --replay fuzz-7/failures/000123/case.json
+      RAY_ADDRESS=auto fthsdp fuzz --engine ray --jobs 64 --minutes 60
+    """
+    if again is not None:
+        return replay(again)
+    _check(minutes, schedules, jobs, seed)
+    seconds = None if schedules is not None and minutes is None else 60.0 * (minutes or MINUTES)
+    try:
+        if simulator:
+            require_torch("--simulator")
+        _prepare(out)
+        run = run_campaign if simulator else _run
+        return run(out, seed, jobs, engine, schedules, seconds, as_json, quiet)
+    except OSError as error:
+        raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None
+    except (ConfigError, PoolError, SimulatorError) as error:
+        raise UserError(str(error)) from None
+
+
+def _check(minutes: float | None, schedules: int | None, jobs: int, seed: int) -> None:
+    if minutes is not None and not 0 < minutes < 1e6:
+        raise UserError(f"--minutes {minutes:g} does not fit; write a number above 0, as 10")
+    if schedules is not None and schedules < 1:
+        raise UserError(f"--schedules {schedules} does not fit; write 1 or more")
+    if not 1 <= jobs <= MOST_PROCESSES:
+        raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_PROCESSES}, as {os.cpu_count() or 1}")
+    if not 0 <= seed < 2**64:
+        raise UserError(f"--seed {seed} does not fit; write 0 to 2**64 - 1")
+
+
+def _prepare(out: Path) -> None:
+    """Prepare the output folder. An earlier campaign's is reused; any other that is not empty is refused."""
+    if out.exists() and not out.is_dir():
+        raise UserError(f"--out {out} is a file; name a folder")
+    if out.is_dir() and any(out.iterdir()) and not _is_campaign(out):
+        raise UserError(f"--out {out} is not empty and holds no earlier campaign; name a new or empty folder")
+    for path in sorted((out / FAILURES).glob("*/*")):
+        if path.parent.name.isdigit() and path.name in FILES:
+            path.unlink()
+    out.mkdir(parents=True, exist_ok=True)
+    write_atomic(out / REPORT, UNFINISHED)
+
+
+def _is_campaign(out: Path) -> bool:
+    try:
+        content = read_bounded(out / REPORT)
+        keys = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).keys()
+    except (OSError, ValueError, msgspec.DecodeError, RecursionError):
+        return False
+    return content == UNFINISHED or {"seed", "schedules", "faults_by_kind"} <= keys
+
+
+def _run(
+    out: Path,
+    seed: int,
+    jobs: int,
+    engine: str,
+    schedules: int | None,
+    seconds: float | None,
+    as_json: bool,
+    quiet: bool,
+) -> int:
+    tally, interrupted, began = Tally(), False, time.monotonic()
+    goal = f"{schedules:,}" if schedules is not None else f"{(seconds or 0.0) / 60:g} minutes"
+    with CampaignProgress(goal, quiet) as display:
+        try:
+            for verdict in heeding(verdicts(seed, jobs, schedules, seconds, engine)):
+                tally.add(verdict)
+                display.update(tally)
+        except KeyboardInterrupt:
+            interrupted = True
+        wall = time.monotonic() - began
+        commands, stopped = _keep(out, seed, tally, display)
+    interrupted = interrupted or stopped
+    found = {
+        "format": formats.REPORT,
+        "version": release(),
+        "seed": seed,
+        **tally.as_json(),
+        "wall_seconds": round(wall, 3),
+    }
+    found["interrupted"] = interrupted
+    write_atomic(out / REPORT, msgspec.json.format(msgspec.json.encode(found), indent=1) + b"\n")
+    _tell(tally, found, wall, commands, out, as_json)
+    wrong = tally.failures or tally.not_reached or tally.not_drawn
+    return INTERRUPTED if interrupted else WRONG if wrong else OK
+
+
+def _keep(out: Path, seed: int, tally: Tally, display: CampaignProgress) -> tuple[dict[int, str], bool]:
+    """Save each failing case in ``out``, shrinking the first few of each kind until Ctrl-C is pressed.
+
+    Returns the command that replays each case, by its number, and whether the shrinking was interrupted.
+    """
+    commands: dict[int, str] = {}
+    alike: dict[tuple[str, ...], int] = {}
+    interrupted = False
+    for failure in tally.failures:
+        alike[failure.labels] = alike.get(failure.labels, 0) + 1
+        worth = not interrupted and alike[failure.labels] <= ALIKE and len(commands) < SHRUNK
+        try:
+            commands[failure.number] = _keep_one(out, seed, failure, worth, display)
+        except KeyboardInterrupt:
+            interrupted = True
+            commands[failure.number] = _keep_one(out, seed, failure, False, display)
+    return commands, interrupted
+
+
+def _keep_one(out: Path, seed: int, failure: Verdict, worth: bool, display: CampaignProgress) -> str:
+    case = draw_case(seed, failure.number)
+    if worth:
+        display.say(f"making case {failure.number} small: {', '.join(failure.labels)}")
+    small = smaller(case, failure.labels) if worth else case
+    return write_failure(out / FAILURES / f"{failure.number:06d}", seed, case, small)
+
+
+def _tell(
+    tally: Tally, found: dict[str, Any], wall: float, commands: dict[int, str], out: Path, as_json: bool
+) -> None:
+    """Print the campaign's report on standard output, and its failures on standard error."""
+    if as_json:
+        click.echo(json.dumps({**found, "out": str(out)}))
+    else:
+        from rich.console import Console
+
+        sys.stderr.flush()
+        show(tally, wall, Console(file=sys.stdout, highlight=False))
+        click.echo(f"report: {out / REPORT}")
+    if found["interrupted"]:
+        click.echo(f"interrupted after {tally.schedules:,} schedules", err=True)
+    missing = {"fault points not reached": tally.not_reached, "kinds not drawn": tally.not_drawn}
+    for what, names in missing.items():
+        if names:
+            click.echo(f"{what} in {tally.schedules:,} schedules: {', '.join(names)}", err=True)
+    for failure in tally.failures:
+        click.echo(f"case {failure.number}: {', '.join(failure.labels)}", err=True)
+        click.echo(f"  {commands[failure.number]}", err=True)

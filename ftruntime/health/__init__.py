@@ -1,0 +1,1 @@
+"""How a rank shows its launcher that it advances, and why it has failed. It imports no torch."""

@@ -1,1 +1,0 @@
-"""Delivers an operator's commands (``fthsdp tell``), such as save, stop or roll back, to a job."""

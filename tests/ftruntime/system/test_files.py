@@ -1,0 +1,32 @@
+"""Files read alike in whichever encoding their editor has saved them."""
+
+import pytest
+
+import faultinject
+from emulator.virtual.config.settings_file import make_settings
+from ftruntime.system.files import decoded
+
+ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "cp1252")
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_text_is_decoded(encoding):
+    text = "time (µs);cost\r\n" + "1’000\xa0µs;€\r\n" * 30
+    assert decoded(text.encode(encoding)) == text
+
+
+def test_an_empty_file_is_decoded_without_a_warning(caplog):
+    assert decoded(b"") == "" and not caplog.records
+
+
+def test_a_byte_that_no_encoding_has_spoils_only_itself():
+    assert decoded(b"gpu-1,\x81,12:00").split(",")[::2] == ["gpu-1", "12:00"]
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_settings_and_schedules_are_read(tmp_path, encoding):
+    (settings := tmp_path / "job.toml").write_text("# größer\nreplicas = 5\n", encoding)
+    assert make_settings({}, settings).replicas == 5
+    crash = '{"kind": "crash", "rank": [1, 0], "at": 5}'
+    (schedule := tmp_path / "faults.json").write_text(f'{{"schema": 1, "faults": [{crash}]}}', encoding)
+    assert faultinject.load(schedule).faults[0].rank == (1, 0)

@@ -1,7 +1,0 @@
-"""Replays regression schedules: event orders that broke drafts of the protocol (see README.md here)."""
-
-from .checks import Violation
-from .exhibits import Schedule, files, read, replay, violations_without
-from .player import Player
-
-__all__ = ["Player", "Schedule", "Violation", "files", "read", "replay", "violations_without"]
