@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-from emulator.dry_run.summary import FILE, LIGHT_MODEL, untested
+from emulator.dry_run.summary import FILE, PLACEHOLDER_MODEL, untested
 from faultinject._situations import unmet_line
 
 
@@ -32,5 +32,5 @@ def tally(folder: Path) -> Iterator[str]:
             met.update(run["check"].get("situations", {}))
         yield from (f"  {line}" for line in unmet_line(met))
         parts = {each["part"] for run in runs for each in run["substituted"]}
-        model = ["your model on placeholder ranks"] if LIGHT_MODEL in parts else []
+        model = ["your model on placeholder ranks"] if PLACEHOLDER_MODEL in parts else []
         yield f"  Not tested: {', '.join([*untested(parts), *model])}"

@@ -86,7 +86,7 @@ def play_store(options: argparse.Namespace) -> str:
     return "\n".join([store_start.HEADER, "|---|--:|--:|--:|", *rows])
 
 
-def play_rehearsal(options: argparse.Namespace) -> str:
+def play_dry_run(options: argparse.Namespace) -> str:
     shutil.rmtree(options.out / "rehearsal", ignore_errors=True)
     lines = []
     for line in rehearse(options.out / "rehearsal", *options.rehearse):
@@ -108,7 +108,7 @@ def main() -> None:
     parser.add_argument("--write", action="store_true", help="rank_costs.md and rank_costs.svg")
     options = parser.parse_args()
     options.out = options.out.absolute()
-    for part, measure in zip(PARTS, (count, play_store, play_rehearsal), strict=True):
+    for part, measure in zip(PARTS, (count, play_store, play_dry_run), strict=True):
         if options.only in (None, part):
             try:
                 print(text := measure(options), flush=True)

@@ -18,7 +18,7 @@ from ._load import FOLDER as LOAD
 from .faults import SCHEDULE
 from .placeholder_ranks import CHECKPOINTS
 from .report import Unfold, read_reports, take_reports
-from .settings import MAX_PROCESSES, SCRATCH, Rehearsal, unfolded
+from .settings import MAX_PROCESSES, SCRATCH, DryRunSettings, unfolded
 from .step_time import take_recordings
 
 MAX_STARTS: Final = 4
@@ -37,18 +37,18 @@ JOB_STATE: Final = (
 
 class Attempts(ABC):
     """Runs a script on mock GPUs. If the script communicates with a rank that does not run it, the job starts
-    again with the script at that rank. ``rehearsal`` holds the settings of the current attempt."""
+    again with the script at that rank. ``dry_run`` holds the settings of the current attempt."""
 
     max_processes: float = MAX_PROCESSES
 
-    def __init__(self, rehearsal: Rehearsal) -> None:
-        self.rehearsal = dataclasses.replace(rehearsal, started_s=time.monotonic())
+    def __init__(self, dry_run: DryRunSettings) -> None:
+        self.dry_run = dataclasses.replace(dry_run, started_s=time.monotonic())
 
     def run(self) -> int:
-        """Run the rehearsal and return its exit status. Raises ConfigError or BuildError."""
+        """Run the dry run and return its exit status. Raises ConfigError or BuildError."""
         for starts_left in reversed(range(MAX_STARTS)):
             status = self._attempt()
-            requests = [r for r in read_reports(self.rehearsal.folder) if isinstance(r, Unfold)]
+            requests = [r for r in read_reports(self.dry_run.folder) if isinstance(r, Unfold)]
             if not requests:
                 break
             self._unfold([request.ranks for request in requests], starts_left)
@@ -59,11 +59,11 @@ class Attempts(ABC):
         """Run the job once, and return its exit status."""
 
     @abstractmethod
-    def _prepare(self, new: Rehearsal) -> Rehearsal:
+    def _prepare(self, new: DryRunSettings) -> DryRunSettings:
         """Get ready for an attempt with more processes, and return its settings. Raises ConfigError."""
 
     def _unfold(self, groups: list[list[int]], starts_left: int) -> None:
-        old = self.rehearsal
+        old = self.dry_run
         ranks = set[int]().union(*groups)
         new = dataclasses.replace(unfolded(old, groups), started_s=time.monotonic())
         if new.processes > self.max_processes or not starts_left:
@@ -72,7 +72,7 @@ class Attempts(ABC):
                 "send and recv and the roots of broadcast and scatter with --unfold, for at most "
                 f"{MAX_PROCESSES} processes on a host, or run fewer ranks"
             )
-        self.rehearsal = self._prepare(new)
+        self.dry_run = self._prepare(new)
         if new.faults:
             dump(Schedule(job=new.shape, faults=new.faults), new.folder / SCHEDULE)
         options = " ".join(f"--unfold {rank}" for rank in new.real_ranks[1:])

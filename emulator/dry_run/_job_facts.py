@@ -34,7 +34,7 @@ from ..gpu.timing.recording import Recorder
 from ..gpu.timing.replay import replay
 from .planning import Caveat, ModelSize, Pause, Seeking
 from .report import Seen, report
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 SEEK_S: Final = 1.0  # for so long a stream is read to learn its speed, but for one batch at least
 SEEK_BATCHES: Final = 4096
@@ -91,7 +91,7 @@ def seeking(feed: IteratedFeed, config: JobConfig) -> Seeking | None:
     return None
 
 
-def watch_pauses(rehearsal: Rehearsal, machine: Machine) -> None:
+def watch_pauses(dry_run: DryRunSettings, machine: Machine) -> None:
     """Report the periods of ``step.due``, and predict the time of the work in each ``job.pause()``."""
     usual_due, usual_pause = Step.due, Job.pause
     periods: list[int] = []  # that are due in the latest step for which the script has asked
@@ -100,12 +100,12 @@ def watch_pauses(rehearsal: Rehearsal, machine: Machine) -> None:
 
     @cache
     def note(**fields: Any) -> None:
-        report(rehearsal.folder, Seen(**fields))
+        report(dry_run.folder, Seen(**fields))
 
     @wraps(usual_due)
     def due(step: Step, every: int, all_replicas: bool = False) -> bool:
         nonlocal asked_in
-        is_due = not rehearsal.times_steps and usual_due(step, every, all_replicas)
+        is_due = not dry_run.times_steps and usual_due(step, every, all_replicas)
         if asked_in != step.number:
             asked_in = step.number
             periods.clear()
@@ -130,7 +130,7 @@ def watch_pauses(rehearsal: Rehearsal, machine: Machine) -> None:
                 yield
             finally:
                 machine.recorder = steps
-            timeline, *_ = replay([own.take("", 0)], costs_of(model_name(rehearsal.gpus)))
+            timeline, *_ = replay([own.take("", 0)], costs_of(model_name(dry_run.gpus)))
             since = work.step - timed[-1] if timed else 0
             every = periods[-1] if periods and asked_in == work.step else since or None
             note(pause=Pause(every, max((span.end_s for span in timeline.spans), default=0.0)))

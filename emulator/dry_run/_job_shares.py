@@ -7,24 +7,24 @@ from collections.abc import Callable, Mapping
 
 from ftruntime.train.model.replica_collectives import gathered
 
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 
-def job_shares(own: int, rehearsal: Rehearsal, unfold: Callable[[list[int]], object]) -> list[int]:
+def job_shares(own: int, dry_run: DryRunSettings, unfold: Callable[[list[int]], object]) -> list[int]:
     """Return the share of the samples that each rank of the replica reads. All ranks call it together.
 
     Megatron-Core knows how many shares there are. Otherwise the last rank has the last, so it must run.
     """
     every = gathered(own)
-    if not rehearsal.folded:
+    if not dry_run.folded:
         return every
-    known = {rank: every[rank] for rank in rehearsal.real_ranks}
+    known = {rank: every[rank] for rank in dry_run.real_ranks}
     megatron = sys.modules.get("megatron.core.parallel_state")
     if megatron is not None and megatron.is_initialized():
-        return completed(known, rehearsal.ranks, megatron.get_data_parallel_world_size())
-    if rehearsal.ranks - 1 not in known:
-        unfold([rehearsal.ranks - 1])
-    return completed(known, rehearsal.ranks, max(every) + 1)
+        return completed(known, dry_run.ranks, megatron.get_data_parallel_world_size())
+    if dry_run.ranks - 1 not in known:
+        unfold([dry_run.ranks - 1])
+    return completed(known, dry_run.ranks, max(every) + 1)
 
 
 def completed(known: Mapping[int, int], ranks: int, shares: int) -> list[int]:

@@ -18,7 +18,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.tree import depth
 
 from ._load import EXACT, Period, Phase, fault_times, files_of_a_save, periods_of, take_windows
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 ENDPOINT_BYTES: Final = 128
 MAX_DESCRIPTION_BYTES: Final = 32 << 10  # of the settings in a record; they grow with the script
@@ -169,14 +169,14 @@ def load_of(periods: Sequence[Period], save: Figure, config: JobConfig) -> Load:
     return Load(figures)
 
 
-def measured_load(rehearsal: Rehearsal) -> Load | None:
+def measured_load(dry_run: DryRunSettings) -> Load | None:
     """Return the load of a job that has ended, or None if it has folded ranks or has made no step."""
-    folder = rehearsal.folder
+    folder = dry_run.folder
     windows = take_windows(folder)
-    periods = periods_of(windows, rehearsal.shape, fault_times(folder))
+    periods = periods_of(windows, dry_run.shape, fault_times(folder))
     config = noted_config(folder / "journals")
     if not periods or config is None:
         return None
-    is_repeated = "disk_full" in map(kind_of, rehearsal.faults)  # for as long as the disk stays full
-    bound = 3 * rehearsal.ranks + 8 * len(rehearsal.real_ranks) + 16
+    is_repeated = "disk_full" in map(kind_of, dry_run.faults)  # for as long as the disk stays full
+    bound = 3 * dry_run.ranks + 8 * len(dry_run.real_ranks) + 16
     return load_of(periods, Figure(0 if is_repeated else files_of_a_save(windows), bound), config)

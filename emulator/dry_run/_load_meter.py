@@ -35,7 +35,7 @@ from ftruntime.wire.handshake import Failed, Handshake, Met
 from ._load import FOLDER, LAST, Window
 from .report import FILE as REPORTS
 from .report import append_line
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 
 def _tags(*kinds: type[msgspec.Struct]) -> frozenset[object]:
@@ -158,18 +158,18 @@ class LoadMeter:
     connections count, and the files in the runtime's folders.
     """
 
-    def __init__(self, rehearsal: Rehearsal, settings: Settings, positions: Sequence[int]) -> None:
-        self._rehearsal = rehearsal
+    def __init__(self, dry_run: DryRunSettings, settings: Settings, positions: Sequence[int]) -> None:
+        self._dry_run = dry_run
         self._settings = settings
-        self._has_script = positions[0] in rehearsal.real_ranks
+        self._has_script = positions[0] in dry_run.real_ranks
         left_out = STATE | GRADIENTS if self._has_script else STATE
         self._ranks = {position: RankCounts((settings.replica, position), left_out) for position in positions}
         self._windows: dict[int, Window] = {}  # by round, until all ranks have applied it
         self._began_s = self._now()
         self._opened = deque[tuple[str, str]](maxlen=MAX_FILES)  # paths and their uses, from any thread
         self._to_store: set[MeteredConnection] = set()
-        self._folder = f"{rehearsal.folder}/"
-        self._file = rehearsal.folder / FOLDER / f"{settings.replica}-{positions[0]}-{settings.life}.jsonl"
+        self._folder = f"{dry_run.folder}/"
+        self._file = dry_run.folder / FOLDER / f"{settings.replica}-{positions[0]}-{settings.life}.jsonl"
         self._file.parent.mkdir(exist_ok=True)
         self._earlier_descriptors = _descriptors()
         vars(ends).update(Connection=MeteredConnection, Handshake=self._handshake)
@@ -185,7 +185,7 @@ class LoadMeter:
             self._cut(rank, LAST)
 
     def _now(self) -> float:
-        return time.monotonic() + self._rehearsal.clock_offset_s
+        return time.monotonic() + self._dry_run.clock_offset_s
 
     def _handshake(
         self, connection: Connection, token: bytes, who: PeerIdentity, decode: Decode, met: Met, fail: Failed

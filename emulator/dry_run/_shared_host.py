@@ -1,4 +1,4 @@
-"""Lets thousands of light ranks share a host, where a real job has eight ranks."""
+"""Lets thousands of placeholder ranks share a host, where a real job has eight ranks."""
 
 from __future__ import annotations
 
@@ -46,8 +46,9 @@ class SparePorts:
 class DialQueue:
     """Lets the ranks of one of a job's ``processes`` dial the store a few at a time.
 
-    The store drops the oldest of more than ``UNPROVED`` handshakes. A real rank answers at once, but a light
-    one waits for all others of its process. Most would be dropped and dial again, wave after wave.
+    The store drops the oldest of more than ``UNPROVED`` handshakes. A real rank answers at once, but a
+    placeholder one waits for all others of its process. Most would be dropped and dial again, wave after
+    wave.
     """
 
     def __init__(self, processes: int) -> None:

@@ -1,6 +1,6 @@
 """Records the all-reduce between replicas for the prediction of a step's time.
 
-The all-reduce that a dry run really makes runs on other threads, and often sums only witnesses.
+The all-reduce that a dry run really makes runs on other threads, and often sums only tracked elements.
 """
 
 from __future__ import annotations

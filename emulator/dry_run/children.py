@@ -25,7 +25,7 @@ from ..gpu._build import build_backend
 from ..gpu.models import VISIBLE_DEVICES
 from ._orphans import child_pids
 from ._sandbox import Sandbox
-from .settings import SETTINGS_VARIABLE, Rehearsal
+from .settings import SETTINGS_VARIABLE, DryRunSettings
 
 SETTINGS = "rehearsal.pickle"
 
@@ -57,9 +57,9 @@ class Children:
             os.environ[name] = os.pathsep.join(filter(None, (str(folder), os.environ.get(name))))
         os.environ.pop(VISIBLE_DEVICES, None)  # it names this machine's own GPUs
 
-    def describe(self, rehearsal: Rehearsal) -> None:
+    def describe(self, dry_run: DryRunSettings) -> None:
         """Write the run's settings to the file from which new child processes read them."""
-        (self._folder / SETTINGS).write_bytes(pickle.dumps(rehearsal))
+        (self._folder / SETTINGS).write_bytes(pickle.dumps(dry_run))
 
     def close(self) -> None:
         """Kill the processes that the program has left behind, and delete the temporary folder.

@@ -1,5 +1,5 @@
 """Adapts the ``Trainer`` to a run on mock GPUs. It records every step for checking, injects faults, and makes
-replicas exchange witnesses of the tensors that are too large."""
+replicas exchange tracked elements of the tensors that are too large."""
 
 from __future__ import annotations
 
@@ -66,15 +66,15 @@ from .report import (
     read_reports,
     report,
 )
-from .script_driver import RehearsedDriver
-from .settings import MAX_PROCESSES, Rehearsal
+from .script_driver import DryRunDriver
+from .settings import MAX_PROCESSES, DryRunSettings
 from .striking import injector_of
-from .tracked_state import WitnessedState
-from .tracked_trainee import WitnessedGradients, WitnessedTrainee, for_witnesses
+from .tracked_state import TrackedState
+from .tracked_trainee import TrackedGradients, TrackedTrainee, for_tracked_elements
 
 UNCROWDED = 4  # so many ranks on a core poll as on a real host
 POLL_SHARE_S = 2e-3  # between idle polls, for each further rank: polls then fill about a fifth of the core
-POLL_PER_LIGHT_RANK_S = 1e-5  # a hundredth of what a light rank adds to a step
+POLL_PER_PLACEHOLDER_RANK_S = 1e-5  # a hundredth of what a placeholder rank adds to a step
 LONGEST_POLL_S = 0.025
 
 
@@ -88,35 +88,37 @@ def changed_settings(asked: Struct, used: Struct, prefix: str = "") -> Iterator[
             yield prefix + name, reprlib.repr(before), reprlib.repr(after)
 
 
-class RehearsedExecution(Execution):
-    """Connects a ``Trainer`` to its driver on mock GPUs, adding fault injection and witnesses."""
+class DryRunExecution(Execution):
+    """Connects a ``Trainer`` to its driver on mock GPUs, adding fault injection and tracked elements."""
 
-    rehearsal: ClassVar[Rehearsal]
+    dry_run: ClassVar[DryRunSettings]
     machine: ClassVar[Machine]
     _measured = _has_trained = False
     _usual: UsualSteps | None = None
     # ``adapt`` finds these, before there is an instance.
-    _state: ClassVar[WitnessedState]
-    _full_size: ClassVar[Ftar | None]  # the script's buckets and slots, if witnesses stand for its gradients
+    _state: ClassVar[TrackedState]
+    _full_size: ClassVar[
+        Ftar | None
+    ]  # the script's buckets and slots, if tracked elements stand for its gradients
     _asked: ClassVar[JobConfig]
     _shares: ClassVar[list[int]] = []  # of the samples, at each rank of a ``Job``
     has_phases = False
 
     @classmethod
     def gather_shares(cls, own: int) -> list[int]:
-        cls._shares = job_shares(own, cls.rehearsal, cls.machine.on_folded_peer)
+        cls._shares = job_shares(own, cls.dry_run, cls.machine.on_folded_peer)
         return cls._shares
 
     @classmethod
     def adapt(cls, trainee: TorchTrainee, config: JobConfig) -> JobConfig:
         """Adapt the job's configuration to mock GPUs, and stretch its timeouts."""
         cls._asked = config
-        sums = cls._rehearsed_sums(config.ftar.sums)
-        cls._state = WitnessedState(cls.machine, trainee)
+        sums = cls._dry_run_sums(config.ftar.sums)
+        cls._state = TrackedState(cls.machine, trainee)
         is_small = all(gathered(sum(config.ftar.buckets) <= cls.machine.compute_bytes))
         is_whole = is_small and (sums != "ring" or trainee.place.on_cpu)
-        cls.resumes = bool(cls.rehearsal.replicas)
-        if cls.rehearsal.folded:  # an index for the whole checkpoint would need the files of all ranks
+        cls.resumes = bool(cls.dry_run.replicas)
+        if cls.dry_run.folded:  # an index for the whole checkpoint would need the files of all ranks
             vars(dcp_storage).update(ONE_INDEX_RANKS=0, JOINED_ENTRIES=0)
             # Ranks without the script write no shards, so a save neither waits nor needs room for those.
             vars(dcp_storage).update(lack_of_files=lambda *_: "")
@@ -125,7 +127,7 @@ class RehearsedExecution(Execution):
         used = replace(config, ftar=replace(config.ftar, sums=sums, wire_dtype="same"), stragglers="ignore")
         cls._full_size = None if is_whole else used.ftar
         if not is_whole:
-            used = replace(used, ftar=for_witnesses(trainee, used.ftar))
+            used = replace(used, ftar=for_tracked_elements(trainee, used.ftar))
         if cls._state.large:
             ranges = max(CatchUp().ranges, *gathered(-(-sum(map(len, trainee.state())) // RANGE_BYTES)))
             used = replace(used, catch_up=replace(used.catch_up, ranges=min(ranges, used.catch_up.ranges)))
@@ -137,7 +139,7 @@ class RehearsedExecution(Execution):
 
     @classmethod
     def _factor(cls) -> float:
-        return cls.rehearsal.timeout_factor if cls.rehearsal.replicas else 1
+        return cls.dry_run.timeout_factor if cls.dry_run.replicas else 1
 
     @classmethod
     def _note_changes(cls, asked: JobConfig, used: JobConfig) -> None:
@@ -147,34 +149,35 @@ class RehearsedExecution(Execution):
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:
         super().__init__(me, trainee, config)
         self.audit = me.journals is not None
-        self._injector = injector_of(self.rehearsal, (me.replica, me.position))
+        self._injector = injector_of(self.dry_run, (me.replica, me.position))
         self._injector.on_doom = self._doom_device
         self._unexamined: set[str] = set()
-        self._warnings = StartWarnings(self.rehearsal.folder, listens=not (me.position or me.life))
+        self._warnings = StartWarnings(self.dry_run.folder, listens=not (me.position or me.life))
         loop_end.is_managed = True
-        self._has_witnesses = bool(self._state.large or self._full_size)
+        self._tracks_elements = bool(self._state.large or self._full_size)
         # No real job may take the state of such a run for its own.
-        if not self.rehearsal.replicas and (self._has_witnesses or self.rehearsal.folded):
+        if not self.dry_run.replicas and (self._tracks_elements or self.dry_run.folded):
             shapes = [(part.name, part.tensor.shape) for part in trainee.content.parts]
             digest = zlib.crc32(repr(gathered(zlib.crc32(repr(shapes).encode()))).encode())
             self.state_digest = f"miniature-{digest}"
 
     def watch(self, body: Body, layout: ReplicaLayout, feed: Feed) -> None:
-        """Prepare the witnesses of the gradients, and the check of the samples that the ranks are fed."""
+        """Prepare the tracked elements of the gradients, and the check of the samples that the ranks are
+        fed."""
         machine, trainee = self.machine, self.trainee
         gradients = weakref.ref(body.gradients)  # the machine outlives the model
         machine.is_withdrawn = lambda: (found := gradients()) is not None and found.is_stale
         if self._full_size is None:
-            self._witnessed = WitnessedTrainee(machine, trainee, self._note_unexamined)
+            self._tracked = TrackedTrainee(machine, trainee, self._note_unexamined)
         else:
             needs_host = self.config.ftar.sums == "ring" and not trainee.place.on_cpu
             place = OnHost() if needs_host else trainee.place
-            self._witnessed = WitnessedGradients(
+            self._tracked = TrackedGradients(
                 machine, trainee, self._note_unexamined, self._full_size, place, layout
             )
-        if self.rehearsal.replicas:
+        if self.dry_run.replicas:
             self._usual = UsualSteps(machine, self.config.replicas)
-            self._witnessed.on_update = self._usual.updated
+            self._tracked.on_update = self._usual.updated
         parts = self._shares if isinstance(layout, shards.ShardLayout) else data_ranks(layout)
         self._pass = Pass(0, 1 if isinstance(feed, SourceFeed) else feed.batch, layout.batch_ranks, parts)
         if (own := parts[self.me.position]) != layout.batch_index:
@@ -188,16 +191,16 @@ class RehearsedExecution(Execution):
 
     def _unfold_second_share(self, feed: IteratedFeed, parts: list[int]) -> None:
         """Whether a loader splits itself by rank shows only between ranks that train different samples."""
-        seen = {parts[rank] for rank in self.rehearsal.real_ranks}
+        seen = {parts[rank] for rank in self.dry_run.real_ranks}
         if feed._loader is None or not feed._shares == len(seen) == 1 < len(set(parts)):
             return
-        if 2 * self.rehearsal.processes <= MAX_PROCESSES:  # it may need a pipeline of its own
+        if 2 * self.dry_run.processes <= MAX_PROCESSES:  # it may need a pipeline of its own
             self.machine.on_folded_peer([next(rank for rank, part in enumerate(parts) if part not in seen)])
         self.machine.substitute("a stream's split by rank", "not looked for; use fewer replicas")
 
     def _watch_stream(self, body: Body, ranks: int, feed: IteratedFeed) -> None:
         loaders = ExtraLoaders(feed)
-        if not self.rehearsal.replicas:
+        if not self.dry_run.replicas:
             self._survey_shards(feed, loaders)
             return
         instead = f"not compared with a second reader, once such loaders had taken {LIMIT_S:g} s"
@@ -219,7 +222,7 @@ class RehearsedExecution(Execution):
             if (first := check.first_hash(shard)) == batch_hash(feed._reader(stream)):
                 firsts[shard] = first
         if not self.me.life:
-            limit_s = SURVEY_S / 2 if self.rehearsal.folded and feed._stride == 1 else SURVEY_S
+            limit_s = SURVEY_S / 2 if self.dry_run.folded and feed._stride == 1 else SURVEY_S
             common, is_whole = common_firsts(feed, loaders, limit_s)
             firsts |= common
             if not is_whole:
@@ -228,20 +231,20 @@ class RehearsedExecution(Execution):
         self._survey_shards(feed, loaders)
         if not (self.me.life or self.me.position):
             seen = Seen(stream=seeking(feed, self.config), sharded_data=not feed._is_whole)
-            report(self.rehearsal.folder, seen)
+            report(self.dry_run.folder, seen)
         return {f"the first batch of shard {n} of {feed._shards}": first for n, first in firsts.items()}
 
     def _survey_shards(self, feed: IteratedFeed, loaders: ExtraLoaders) -> None:
-        rehearsal = self.rehearsal
-        if not rehearsal.folded:
+        dry_run = self.dry_run
+        if not dry_run.folded:
             return
         if feed._stride > 1:  # one loader serves all shards
             if feed._shares > 1:
                 self.machine.substitute("the data of ranks without the script", "not opened")
             return
-        index = self.me.replica * len(rehearsal.real_ranks) + rehearsal.real_ranks.index(self.me.position)
-        if not any(isinstance(r, OpenedShards) and r.index == index for r in read_reports(rehearsal.folder)):
-            report(rehearsal.folder, survey(feed, index, rehearsal.processes, self.machine.warn, loaders))
+        index = self.me.replica * len(dry_run.real_ranks) + dry_run.real_ranks.index(self.me.position)
+        if not any(isinstance(r, OpenedShards) and r.index == index for r in read_reports(dry_run.folder)):
+            report(dry_run.folder, survey(feed, index, dry_run.processes, self.machine.warn, loaders))
 
     def _doom_device(self, kind: str) -> None:
         self.machine.fault = self._injector.fail_device
@@ -254,14 +257,14 @@ class RehearsedExecution(Execution):
         for name in self._state.unfollowed():
             if name not in self._unexamined:
                 self._unexamined.add(name)
-                report(self.rehearsal.folder, Unexamined(name))
+                report(self.dry_run.folder, Unexamined(name))
 
     @classmethod
     def _network_fails(cls) -> bool:
-        return any(kind_of(fault) in NETWORK_KINDS for fault in cls.rehearsal.faults)
+        return any(kind_of(fault) in NETWORK_KINDS for fault in cls.dry_run.faults)
 
     @classmethod
-    def _rehearsed_sums(cls, asked: str) -> str:
+    def _dry_run_sums(cls, asked: str) -> str:
         """Return the name of the all-reduce back end to use in place of ``asked``. Network faults can be
         injected only into the back ends ``ftar`` and ``ring``."""
         if asked == "ftar" and not (backends.missing_modules(asked) or backends.ucx_conflict()):
@@ -275,17 +278,17 @@ class RehearsedExecution(Execution):
         # The report says which all-reduce has run, so no other may take its place.
         settings = replace(settings, fallbacks=())
         self._note_substitutes(settings.config)
-        if self.rehearsal.folded:
-            seating = self.rehearsal.seating(settings.config.fan_out)
-            settings = replace(settings, positions=() if self.rehearsal.nodes else seating.positions)
+        if self.dry_run.folded:
+            seating = self.dry_run.seating(settings.config.fan_out)
+            settings = replace(settings, positions=() if self.dry_run.nodes else seating.positions)
             if self.me.journals is not None and settings.position == 0:
-                folding = Folding(seating.positions, tuple(seating.sizes), self.rehearsal.real_ranks)
-                write_folding(self.rehearsal.folder, folding)
+                folding = Folding(seating.positions, tuple(seating.sizes), self.dry_run.real_ranks)
+                write_folding(self.dry_run.folder, folding)
         if settings.config.ftar.sums == "ftar" and not self.trainee.in_place:
             self._prepare_ftar(settings.replica, settings.position)
         if self.state_digest:
             settings = replace(settings, checkpoints=self.me.checkpoints)
-        self._driver = RehearsedDriver(settings, self._witnessed, shelf, self._witnessed.place)
+        self._driver = DryRunDriver(settings, self._tracked, shelf, self._tracked.place)
         self._driver.join(self._injector)
         state = self._driver.device.state  # the audit's copies must not lengthen the predicted step
         vars(state)["hash_for_audit"] = self.machine.recorder.unrecorded()(state.hash_for_audit)
@@ -294,11 +297,13 @@ class RehearsedExecution(Execution):
     def _prepare_ftar(self, replica: int, position: int) -> None:
         from .mock_ftar import MockPlatform  # needs Triton
 
-        network = Network(self._injector, self.rehearsal.shape)
-        rehearsal = self.rehearsal
-        light_ranks = rehearsal.shape.ranks - rehearsal.processes if rehearsal.nodes else 0
-        among_light_s = min(POLL_PER_LIGHT_RANK_S * light_ranks, LONGEST_POLL_S)
-        Pace.idle_s = max(Pace.idle_s, POLL_SHARE_S * (rehearsal.timeout_factor - UNCROWDED), among_light_s)
+        network = Network(self._injector, self.dry_run.shape)
+        dry_run = self.dry_run
+        placeholder_ranks = dry_run.shape.ranks - dry_run.processes if dry_run.nodes else 0
+        among_placeholder_s = min(POLL_PER_PLACEHOLDER_RANK_S * placeholder_ranks, LONGEST_POLL_S)
+        Pace.idle_s = max(
+            Pace.idle_s, POLL_SHARE_S * (dry_run.timeout_factor - UNCROWDED), among_placeholder_s
+        )
 
         def delay_s(peer: int) -> float:
             return network.delay_s((peer, position), (replica, position))
@@ -312,7 +317,7 @@ class RehearsedExecution(Execution):
         )
         parts += ["one-sided writes"] if self.config.replicas > 1 else []
         for part in parts:
-            report(self.rehearsal.folder, RealPart(f"FTAR's {part}"))
+            report(self.dry_run.folder, RealPart(f"FTAR's {part}"))
 
     def _note_substitutes(self, used: JobConfig) -> None:
         substitute = self.machine.substitute
@@ -328,9 +333,9 @@ class RehearsedExecution(Execution):
             substitute("gradients", "one number for each parameter, derived from the samples")
         if self._state.large:
             substitute("large tensors of the state", "one element of each was updated, fetched and saved")
-        if self.rehearsal.heartbeat_s != 1:
-            substitute("heartbeats in a replica", f"every {self.rehearsal.heartbeat_s:g} s, not every second")
-        if self.rehearsal.replicas and self._has_witnesses:
+        if self.dry_run.heartbeat_s != 1:
+            substitute("heartbeats in a replica", f"every {self.dry_run.heartbeat_s:g} s, not every second")
+        if self.dry_run.replicas and self._tracks_elements:
             substitute("admission", "it compared placeholders where operations were skipped")
 
     def _name_parts(self) -> None:
@@ -339,7 +344,7 @@ class RehearsedExecution(Execution):
         names = self.trainee.content.param_names
         gradients = [
             (names[param], bucket, start, numel)
-            for bucket, group in enumerate(self._witnessed.groups)
+            for bucket, group in enumerate(self._tracked.groups)
             for param, start, numel in group.pieces
         ]
         if journal.facts is not None:
@@ -360,9 +365,9 @@ class RehearsedExecution(Execution):
             flops = self.machine.flops
             if self._usual is not None:
                 self._usual.computes(work)
-            if self.rehearsal.on_cpu:
+            if self.dry_run.on_cpu:
                 self._injector.fail_device()
-            given = self._witnessed.for_script(work)
+            given = self._tracked.for_script(work)
             if work.purpose is Purpose.STEP and self.config.replicas > 1 and not self.trainee.place.on_cpu:
                 given._report = TimedAllReduce(self.machine, self._asked, self.me.position, given._report)
             self._mark_busy(True)
@@ -373,12 +378,12 @@ class RehearsedExecution(Execution):
             if work.purpose is Purpose.STEP and not self.trainee.place.on_cpu:
                 self._record_commit()
             if work.is_ordered:
-                self._driver.tell_light_ranks(self._pass._replace(corpus_digest=given.corpus_digest))
+                self._driver.tell_placeholder_ranks(self._pass._replace(corpus_digest=given.corpus_digest))
             if not self._measured:
                 self._measure((self.machine.flops - flops) / self.machine.model.peak_flops)
         self._mark_busy(True)
         loop_end.last_step = self._driver.asked_until or None
-        if self._driver.is_cut and self.rehearsal.replicas:  # an error after the loop would restart a replica
+        if self._driver.is_cut and self.dry_run.replicas:  # an error after the loop would restart a replica
             loop_end.has_left = True
         elif self._driver.is_cut:
             loop_end.is_managed = False
@@ -390,8 +395,8 @@ class RehearsedExecution(Execution):
             self._has_trained = True
             until, buckets = self._driver.asked_until or None, len(self._asked.ftar.buckets)
             commit_s = commit_seconds(self.config.replicas, len(self.trainee.params))
-            report(self.rehearsal.folder, Job(self._model, until, buckets, commit_s))
-        note_optimizer(self.rehearsal.folder, has_stepped=True)  # a ``Job`` may update without one
+            report(self.dry_run.folder, Job(self._model, until, buckets, commit_s))
+        note_optimizer(self.dry_run.folder, has_stepped=True)  # a ``Job`` may update without one
 
     def _record_commit(self) -> None:
         """Have the predicted step wait for its gradients, and then for the host to commit them."""
@@ -403,8 +408,8 @@ class RehearsedExecution(Execution):
             machine.recorder.add_work(LAUNCH, stream, commit)
 
     def _mark_busy(self, is_busy: bool) -> None:
-        if self.rehearsal.replicas and self.me.position == 0:
-            file = busy_file(self.rehearsal.folder, self.me.replica)
+        if self.dry_run.replicas and self.me.position == 0:
+            file = busy_file(self.dry_run.folder, self.me.replica)
             file.touch() if is_busy else file.unlink(missing_ok=True)
 
     def _measure(self, step_s: float) -> None:
@@ -412,7 +417,7 @@ class RehearsedExecution(Execution):
         limit_s = self.config.timeouts.round / self._factor()
         buckets = (self._full_size or self.config.ftar).buckets
         sizes = sum(buckets), sum(tensor.nbytes for tensor in self.trainee.tensors)
-        report(self.rehearsal.folder, Sizes(*sizes, step_s, self._has_witnesses))
+        report(self.dry_run.folder, Sizes(*sizes, step_s, self._tracks_elements))
         if step_s > limit_s:
             raise ConfigError(
                 f"timeouts.round is {limit_s:g} s, and a step needs {step_s:.3g} s even at the peak rate of "

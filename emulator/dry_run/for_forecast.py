@@ -14,7 +14,7 @@ from ..gpu.timing.prediction import Prediction
 from .memory_fit import Fit, needed_bytes, usages_in
 from .planning import FILE, Caveat, Pause, Planning
 from .report import Job, Report, Seen, Sizes
-from .settings import Rehearsal
+from .settings import DryRunSettings
 from .step_time import headline
 from .summary import shards_alike
 
@@ -22,7 +22,7 @@ NEARLY_FULL: Final = 0.5  # of a host's usual memory; a cloud's host may have no
 
 
 def write_planning(
-    rehearsal: Rehearsal,
+    dry_run: DryRunSettings,
     reports: Sequence[Report],
     fit: Fit,
     step: Prediction | None,
@@ -30,7 +30,7 @@ def write_planning(
 ) -> None:
     """Write ``planning.json``. ``check`` is the result of a run that has passed. The file is written even
     after a failure, because it also marks the folder as that of a run on mock GPUs."""
-    model, gpus_per_host = parse_gpus(rehearsal.gpus)
+    model, gpus_per_host = parse_gpus(dry_run.gpus)
     sizes = [report for report in reports if isinstance(report, Sizes)]
     seen = [report for report in reports if isinstance(report, Seen)]
     job = next((report for report in reports if isinstance(report, Job)), None)
@@ -39,20 +39,20 @@ def write_planning(
     planning = Planning(
         problem="" if check is not None and sizes and usages else "did not pass",
         gpus_per_host=gpus_per_host,
-        memory_bytes=rehearsal.memory_bytes or model.memory_bytes,
+        memory_bytes=dry_run.memory_bytes or model.memory_bytes,
         peak_bytes=max((usage.peak_bytes for usage in usages), default=0),
         state_bytes=max((each.state_bytes for each in sizes), default=0),
         gradient_bytes=max((each.gradient_bytes for each in sizes), default=1),
-        timeout_factor=rehearsal.timeout_factor,
+        timeout_factor=dry_run.timeout_factor,
         step_seconds=step.seconds if step else None,
         step_low_seconds=step.low_seconds if step else None,
         step_high_seconds=step.high_seconds if step else None,
         model=job.model if job else None,
-        needed_bytes=max((needed_bytes(rehearsal, usage) for usage in usages), default=None),
+        needed_bytes=max((needed_bytes(dry_run, usage) for usage in usages), default=None),
         growth_bytes=max((usage.growth_bytes for usage in usages), default=0),
         host_needed_bytes=host.needed_bytes if host else None,
         host_memory_bytes=host.capacity_bytes if host else None,
-        host_memory_is_given=bool(rehearsal.host_bytes),
+        host_memory_is_given=bool(dry_run.host_bytes),
         steps=job.steps if job else None,
         buckets=job.buckets if job else None,
         commit_seconds=job.commit_seconds if job else None,
@@ -61,7 +61,7 @@ def write_planning(
         pauses=_longest_pauses(seen),
         warnings=[*dict.fromkeys(_warnings(reports, seen, fit, step, check or {}))],
     )
-    (rehearsal.folder / FILE).write_bytes(msgspec.json.format(msgspec.json.encode(planning)) + b"\n")
+    (dry_run.folder / FILE).write_bytes(msgspec.json.format(msgspec.json.encode(planning)) + b"\n")
 
 
 def _longest_pauses(seen: Sequence[Seen]) -> list[Pause]:

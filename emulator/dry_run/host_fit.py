@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ..gpu.models import format_bytes, parse_gpus, usual_host_bytes
 from .report import HostUse, Report, Sizes, Usage
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 
 class HostFit(NamedTuple):
@@ -40,27 +40,27 @@ class HostFit(NamedTuple):
         return f"DOES NOT FIT: {self.need}{each if self.processes > 1 else ''}; {remedy}"
 
 
-def host_fit(rehearsal: Rehearsal, reports: Sequence[Report]) -> HostFit | None:
+def host_fit(dry_run: DryRunSettings, reports: Sequence[Report]) -> HostFit | None:
     """Judge the fullest host, whose ranks are taken to reach their peaks together. A Trainer also keeps a
     copy of its state there for a save, and with several replicas one for a recovery."""
     state_bytes = max((each.state_bytes for each in reports if isinstance(each, Sizes)), default=0)
-    copies_bytes = min(rehearsal.replicas, 2) * state_bytes
+    copies_bytes = min(dry_run.replicas, 2) * state_bytes
     needs = [
         [max(use.peak_bytes, use.training_bytes + copies_bytes) for use in uses]
-        for uses in on_hosts(rehearsal, reports)
+        for uses in on_hosts(dry_run, reports)
     ]
     if not needs:
         return None
     fullest = max(needs, key=sum)
-    capacity_bytes = rehearsal.host_bytes or usual_host_bytes(*parse_gpus(rehearsal.gpus))
-    return HostFit(sum(fullest), capacity_bytes, bool(rehearsal.host_bytes), len(fullest), max(fullest))
+    capacity_bytes = dry_run.host_bytes or usual_host_bytes(*parse_gpus(dry_run.gpus))
+    return HostFit(sum(fullest), capacity_bytes, bool(dry_run.host_bytes), len(fullest), max(fullest))
 
 
-def on_hosts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[list[HostUse]]:
+def on_hosts(dry_run: DryRunSettings, reports: Sequence[Report]) -> Iterator[list[HostUse]]:
     """Yield the groups of processes that are on one host at one time."""
     usages = [each for each in reports if isinstance(each, Usage) and not (each.sharing or each.unlimited)]
     uses = sorted((usage.host for usage in usages if usage.host), key=lambda use: use.peak_bytes)
-    if rehearsal.ranks == 1 and not rehearsal.replicas:  # it may start programs one after the other
+    if dry_run.ranks == 1 and not dry_run.replicas:  # it may start programs one after the other
         for one in uses:
             yield [use for use in uses if use.host == one.host and use.began_s <= one.began_s < use.ended_s]
         return
@@ -70,5 +70,5 @@ def on_hosts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[list[H
     # The first rank of a host may load or gather for all, so it stands for the others only if none has run.
     others = [use for use in uses if use.local_rank] or uses
     for by_rank in by_host.values():
-        folded = range(rehearsal.ranks_on_host) if rehearsal.folded else ()
+        folded = range(dry_run.ranks_on_host) if dry_run.folded else ()
         yield list((dict.fromkeys(folded, others[-1]) | by_rank).values())

@@ -1,4 +1,4 @@
-"""Holds the settings of a multi-host rehearsal: a real launcher, and nodes whose ranks have mock GPUs.
+"""Holds the settings of a multi-host dry run: a real launcher, and nodes whose ranks have mock GPUs.
 
 The launcher writes the settings into the job's folder. A node with mock GPUs joins only a job that has them,
 so fake tensor values never enter a real job. This file does not import torch, which a launcher does not need.
@@ -31,14 +31,14 @@ from ..gpu.models import COMPUTE_BYTES, MIB, parse_gpus
 from ._attempts import Attempts
 from .faults import DRAWN, SCHEDULE, read_faults
 from .scheduler import keep_job
-from .settings import LIGHT_PER_PROCESS, Rehearsal, faults_and_ranks
+from .settings import PLACEHOLDER_PER_PROCESS, DryRunSettings, faults_and_ranks
 
 FILE: Final = "rehearsed-hosts.json"
 FORMAT: Final = 2  # 1 lacks ``compute_bytes`` and ``unfold``
 KINDS: Final = tuple(kind for kind in DRAWN_KINDS if kind != "notice")  # that are drawn
 SUFFIX: Final = "-rehearsal"  # of the job's folder
 RANK_MIB: Final = 78  # private memory of a small rank (benchmarks/scale/rank_costs.md)
-LIGHT_MIB: Final = 0.2  # of a light rank (benchmarks/scale/one_run.md)
+PLACEHOLDER_MIB: Final = 0.2  # of a placeholder rank (benchmarks/scale/one_run.md)
 PEER_MIB: Final = 0.05  # of its four sockets to each other replica, with the kernel's share
 NODE_MIB: Final = 400  # of a node, with the libraries that its ranks share
 
@@ -54,7 +54,7 @@ class Choices(NamedTuple):
 
 
 class Hosts(msgspec.Struct, frozen=True):
-    """What all hosts of a rehearsal must agree on. ``slowdown`` stretches the job's timeouts.
+    """What all hosts of a dry run must agree on. ``slowdown`` stretches the job's timeouts.
 
     started:  the launcher's start, on its monotonic clock and in Unix time
     """
@@ -70,11 +70,11 @@ class Hosts(msgspec.Struct, frozen=True):
     unfold: tuple[int, ...] = ()
     format: int = 1
 
-    def rehearsal(self, command: tuple[str, ...], folder: Path) -> Rehearsal:
+    def dry_run(self, command: tuple[str, ...], folder: Path) -> DryRunSettings:
         """Return the settings for ranks that run ``command`` and report to ``folder``."""
         shape = JobShape(replicas=self.replicas, ranks_per_replica=self.ranks)
         started_s = time.monotonic() - (time.time() - self.started[1])
-        return Rehearsal(
+        return DryRunSettings(
             command=command,
             gpus=self.gpus,
             memory_bytes=None,
@@ -97,8 +97,9 @@ class Hosts(msgspec.Struct, frozen=True):
 
 def set_up(
     options: Options, gpus: str, slowdown: float | None, choices: Choices | None = None
-) -> tuple[Options, Rehearsal]:
-    """Write the settings for running the job on mock GPUs, and return its launch options and ``Rehearsal``.
+) -> tuple[Options, DryRunSettings]:
+    """Write the settings for running the job on mock GPUs, and return its launch options and
+    ``DryRunSettings``.
 
     The run has its own folder, checkpoints and store, since its tensor values are fake. Raises ConfigError,
     OSError.
@@ -127,18 +128,18 @@ def set_up(
     faults, real = faults_and_ranks(shape, nodes, file, drawn or 0, seed, unfold, True, KINDS, on_host)
     if "notice" in map(kind_of, faults):
         raise ConfigError("a notice ends the nodes, which the launcher cannot start again: use fthsdp run")
-    rehearsal = Rehearsal(
+    dry_run = DryRunSettings(
         (), gpus, None, int(compute_mib * MIB) if compute_mib else COMPUTE_BYTES, None, shape.replicas,
         options.ranks, real if nodes else tuple(range(options.ranks)), faults, folder, nodes=nodes,
         has_nodes=True, seed=seed, unfold=tuple(sorted(set(unfold))), drawn=drawn or 0, drawn_kinds=KINDS,
     )  # fmt: skip
     own = dataclasses.replace(options, folder=folder, checkpoints="", begin_with=None, store="", history=True)
-    own, rehearsal = _fitted(own, rehearsal, slowdown)
-    hosts = _hosts_of(rehearsal)
+    own, dry_run = _fitted(own, dry_run, slowdown)
+    hosts = _hosts_of(dry_run)
     is_same = (
         earlier
         and replace(earlier, started=hosts.started, unfold=hosts.unfold, format=FORMAT) == hosts
-        and earlier.rehearsal((), folder).faults == faults
+        and earlier.dry_run((), folder).faults == faults
     )
     if not is_same and folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} holds something other than this dry run: delete it, or change --folder")
@@ -147,21 +148,21 @@ def set_up(
         write_note(folder / DRAWN, drawn)
     if faults:
         dump(Schedule(job=shape, faults=faults), folder / SCHEDULE)
-    return own, rehearsal
+    return own, dry_run
 
 
-def _fitted(options: Options, job: Rehearsal, slowdown: float | None) -> tuple[Options, Rehearsal]:
+def _fitted(options: Options, job: DryRunSettings, slowdown: float | None) -> tuple[Options, DryRunSettings]:
     """Fit the launcher's options and the job's timeouts to the ranks that run the script."""
     load = options.ranks_per_node
     if job.nodes:  # the launcher starts only those ranks
         on_node = job.processes // job.nodes
         options = dataclasses.replace(options, ranks=len(job.real_ranks), ranks_per_node=on_node)
-        load = on_node + job.shape.ranks // job.nodes // LIGHT_PER_PROCESS
+        load = on_node + job.shape.ranks // job.nodes // PLACEHOLDER_PER_PROCESS
     factor = slowdown or max(1.0, load / len(os.sched_getaffinity(0)))
     return options, dataclasses.replace(job, slowdown=factor)
 
 
-def _hosts_of(job: Rehearsal) -> Hosts:
+def _hosts_of(job: DryRunSettings) -> Hosts:
     return Hosts(
         job.gpus, job.replicas, job.ranks, job.timeout_factor, job.nodes, job.real_ranks if job.nodes else (),
         (time.monotonic(), time.time()), job.compute_bytes, job.unfold, FORMAT,
@@ -182,20 +183,20 @@ class LaunchOnHosts(Attempts):
 
     def __init__(self, options: Options, gpus: str, slowdown: float | None, choices: Choices) -> None:
         self._slowdown = slowdown
-        self._options, rehearsal = set_up(options, gpus, slowdown, choices)
-        super().__init__(rehearsal)
+        self._options, dry_run = set_up(options, gpus, slowdown, choices)
+        super().__init__(dry_run)
 
     def _attempt(self) -> int:
-        return keep_job(self.rehearsal, partial(run_job, self._options))
+        return keep_job(self.dry_run, partial(run_job, self._options))
 
-    def _prepare(self, new: Rehearsal) -> Rehearsal:
+    def _prepare(self, new: DryRunSettings) -> DryRunSettings:
         self._options, new = _fitted(self._options, new, self._slowdown)
         write_note(new.folder / FILE, _hosts_of(new))
         return new
 
 
 def described(folder: Path, gpus: str) -> Hosts:
-    """Read the rehearsal's settings from the job's ``folder``. Raises ConfigError if the job does not use the
+    """Read the dry run's settings from the job's ``folder``. Raises ConfigError if the job does not use the
     same mock ``gpus`` as this node."""
     hosts = _read(folder)
     if hosts is None and folder.name.startswith(OWN_FOLDER):
@@ -209,18 +210,19 @@ def described(folder: Path, gpus: str) -> Hosts:
 
 
 def check_machine(shape: JobShape, processes: int, nodes: int) -> None:
-    """Raise ConfigError if a whole job cannot fit into this machine. ``nodes`` is as in ``Rehearsal``."""
+    """Raise ConfigError if a whole job cannot fit into this machine. ``nodes`` is as in
+    ``DryRunSettings``."""
     check_memory(processes, nodes or 1, shape.ranks - processes if nodes else 0, shape.replicas)
 
 
-def check_memory(ranks: int, nodes: int = 1, light: int = 0, replicas: int = 2) -> None:
+def check_memory(ranks: int, nodes: int = 1, placeholders: int = 0, replicas: int = 2) -> None:
     """Raise ConfigError, with the estimate, if so many ranks and nodes cannot fit into this machine."""
-    light_mib = LIGHT_MIB + (replicas - 1) * PEER_MIB
-    needed_gib = (ranks * RANK_MIB + nodes * NODE_MIB + light * light_mib) / 1024
+    each_mib = PLACEHOLDER_MIB + (replicas - 1) * PEER_MIB
+    needed_gib = (ranks * RANK_MIB + nodes * NODE_MIB + placeholders * each_mib) / 1024
     free_gib = min(psutil.virtual_memory().available, host_bytes()) / 2**30
     if needed_gib > free_gib:
         raise ConfigError(
-            f"{ranks + light:,} ranks need about {needed_gib:.1f} GiB ({RANK_MIB} MiB with the script, "
-            f"{light_mib:.2f} MiB without, and {NODE_MIB} MiB for a node), and {free_gib:.1f} GiB are free: "
-            "use more hosts, fewer ranks, or fthsdp run --fold"
+            f"{ranks + placeholders:,} ranks need about {needed_gib:.1f} GiB ({RANK_MIB} MiB with the "
+            f"script, {each_mib:.2f} MiB without, and {NODE_MIB} MiB for a node), and {free_gib:.1f} GiB "
+            "are free: use more hosts, fewer ranks, or fthsdp run --fold"
         )

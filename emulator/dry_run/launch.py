@@ -1,4 +1,4 @@
-"""Starts the processes of a rehearsal: as torchrun would, or as ``fthsdp launch`` does."""
+"""Starts the processes of a dry run: as torchrun would, or as ``fthsdp launch`` does."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ from .origin import ForkedOrigin
 from .placeholder_ranks import ignore_connections
 from .report import Finding, RankFailure, own_rank, read_reports, report, take_reports
 from .scheduler import POLL_S, Main, keep_job, run_in_fork
-from .settings import Rehearsal
+from .settings import DryRunSettings
 from .step_time import save_recordings, take_recordings
 
 LOOPBACK = "127.0.0.1"
@@ -57,14 +57,14 @@ class Launch(Attempts):
     """Runs a script on mock GPUs, with all of its processes on this machine."""
 
     def run(self) -> int:
-        """Run the rehearsal and return its exit status. Raises ConfigError or BuildError."""
+        """Run the dry run and return its exit status. Raises ConfigError or BuildError."""
         for name in JOB_VARIABLES:
             os.environ.pop(f"FTHSDP_{name}", None)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         with contextlib.closing(self._set_up_children()) as self._children:
-            self._children.sandbox.make(self.rehearsal.folder, self.rehearsal.command)
+            self._children.sandbox.make(self.dry_run.folder, self.dry_run.command)
             status = super().run()
-            if status and not is_failure_of_short_run(read_reports(self.rehearsal.folder)):
+            if status and not is_failure_of_short_run(read_reports(self.dry_run.folder)):
                 self._measure_need()
                 return status
             self._confirm_growth()
@@ -72,21 +72,21 @@ class Launch(Attempts):
         return 0
 
     def _attempt(self) -> int:
-        return self._run(self.rehearsal)
+        return self._run(self.dry_run)
 
-    def _run(self, rehearsal: Rehearsal) -> int:
-        self._children.describe(rehearsal)
-        if rehearsal.replicas:
-            return _run_replicas(rehearsal, self._children.sandbox)
-        return _forking_ranks(rehearsal, self._children.sandbox, partial(_run_once, rehearsal))
+    def _run(self, dry_run: DryRunSettings) -> int:
+        self._children.describe(dry_run)
+        if dry_run.replicas:
+            return _run_replicas(dry_run, self._children.sandbox)
+        return _forking_ranks(dry_run, self._children.sandbox, partial(_run_once, dry_run))
 
-    def _prepare(self, new: Rehearsal) -> Rehearsal:
+    def _prepare(self, new: DryRunSettings) -> DryRunSettings:
         check_machine(new.shape, new.processes, new.nodes)
         return new
 
     def _measure_need(self) -> None:
         """If the program has run out of memory, run it once more without the limit."""
-        failed = self.rehearsal
+        failed = self.dry_run
         if (again := without_limit(failed, read_reports(failed.folder))) is None:
             return
         echo("dry run: out of memory; running again without the limit, to measure what the program needs")
@@ -99,7 +99,7 @@ class Launch(Attempts):
     def _confirm_growth(self) -> None:
         """If growing memory would end the job, see whether it goes on growing. A script may keep only the
         tensors of its last ten steps."""
-        done, reports = self.rehearsal, read_reports(self.rehearsal.folder)
+        done, reports = self.dry_run, read_reports(self.dry_run.folder)
         full_at = min((leak.step for leak in leaks(done, reports)), default=0)
         steps = min(CONFIRMING_STEPS, full_at - 1)
         if steps <= (done.steps or steps):
@@ -113,7 +113,7 @@ class Launch(Attempts):
 
     def _add_healthy_steps(self) -> None:
         """If faults or pauses have left too few steps for a prediction, run once more without them."""
-        done = self.rehearsal
+        done = self.dry_run
         save_recordings(done.folder, recordings := take_recordings(done.folder))
         is_disturbed = any(usage.disturbed_steps for usage in usages_in(read_reports(done.folder)))
         if recordings or done.on_cpu or not (done.faults or is_disturbed):
@@ -124,7 +124,7 @@ class Launch(Attempts):
             save_recordings(done.folder, take_recordings(folder))
 
     @contextlib.contextmanager
-    def _aside(self, again: Rehearsal) -> Iterator[tuple[int, Path]]:
+    def _aside(self, again: DryRunSettings) -> Iterator[tuple[int, Path]]:
         """Run the script in a new folder, where it finds nothing to resume. Yield the status and folder."""
         with tempfile.TemporaryDirectory(prefix="fthsdp-again-", ignore_cleanup_errors=True) as name:
             folder = Path(name)
@@ -136,63 +136,63 @@ class Launch(Attempts):
         try:
             return Children()
         except NoCompiler as error:
-            if not self.rehearsal.replicas:  # memory and time are all that such a run tells
+            if not self.dry_run.replicas:  # memory and time are all that such a run tells
                 raise
             echo(f"dry run: there are no mock GPUs, so the script runs on CPU tensors: {error}")
-            self.rehearsal = dataclasses.replace(self.rehearsal, on_cpu=True)
+            self.dry_run = dataclasses.replace(self.dry_run, on_cpu=True)
             return Children(has_gpus=False)
 
 
-def _without_faults(rehearsal: Rehearsal, steps: int) -> Rehearsal:
+def _without_faults(dry_run: DryRunSettings, steps: int) -> DryRunSettings:
     """Return the settings of a run of ``steps`` that starts only the ranks with the script."""
-    return dataclasses.replace(rehearsal, faults=(), drawn=0, nodes=0, has_nodes=False, steps=steps)
+    return dataclasses.replace(dry_run, faults=(), drawn=0, nodes=0, has_nodes=False, steps=steps)
 
 
-def rank_environment(rehearsal: Rehearsal, environment: dict[str, str]) -> dict[str, str]:
+def rank_environment(dry_run: DryRunSettings, environment: dict[str, str]) -> dict[str, str]:
     """Return ``environment`` with the rank variables that the process would have in a full-size replica.
 
     The launcher's values differ from those, because it starts only some of the ranks.
     """
-    return environment | _rank_variables(rehearsal, rehearsal.real_ranks[int(environment["RANK"])])
+    return environment | _rank_variables(dry_run, dry_run.real_ranks[int(environment["RANK"])])
 
 
-def _adapt(rehearsal: Rehearsal, environment: dict[str, str]) -> dict[str, str]:
+def _adapt(dry_run: DryRunSettings, environment: dict[str, str]) -> dict[str, str]:
     """Return a rank's environment, and report a restart that no injected fault explains."""
-    if not rehearsal.replicas:
+    if not dry_run.replicas:
         return environment
     replica = int(environment["FTHSDP_REPLICA"])
-    if environment["RANK"] == "0" and int(environment["FTHSDP_LIFE"]) > _excused_lives(rehearsal, replica):
-        text = f"its replica restarted without a fault; see {rehearsal.folder / 'errors'}"
-        report(rehearsal.folder, Finding(f"{replica}/0", text))
-    return rank_environment(rehearsal, environment)
+    if environment["RANK"] == "0" and int(environment["FTHSDP_LIFE"]) > _excused_lives(dry_run, replica):
+        text = f"its replica restarted without a fault; see {dry_run.folder / 'errors'}"
+        report(dry_run.folder, Finding(f"{replica}/0", text))
+    return rank_environment(dry_run, environment)
 
 
 def _forking_ranks(
-    rehearsal: Rehearsal, sandbox: Sandbox, main: Main, inherited: Mapping[str, str] = {}
+    dry_run: DryRunSettings, sandbox: Sandbox, main: Main, inherited: Mapping[str, str] = {}
 ) -> int:
     """Call ``main``, whose ranks then come from this process, which has imported torch."""
-    on_error = partial(report_failure, rehearsal.folder)
-    with contextlib.closing(ForkedOrigin(partial(_adapt, rehearsal), on_error, inherited, sandbox)):
+    on_error = partial(report_failure, dry_run.folder)
+    with contextlib.closing(ForkedOrigin(partial(_adapt, dry_run), on_error, inherited, sandbox)):
         return main()
 
 
-def _excused_lives(rehearsal: Rehearsal, replica: int) -> float:
+def _excused_lives(dry_run: DryRunSettings, replica: int) -> float:
     """Return how many restarts of ``replica`` the faults injected so far can explain."""
-    indices = range(len(rehearsal.faults))
-    if any(struck_file(rehearsal.folder, index).exists() for index in indices):
+    indices = range(len(dry_run.faults))
+    if any(struck_file(dry_run.folder, index).exists() for index in indices):
         return math.inf  # a fault of the whole job
-    return sum(struck_file(rehearsal.folder, index, replica).exists() for index in indices)
+    return sum(struck_file(dry_run.folder, index, replica).exists() for index in indices)
 
 
-def _rank_variables(rehearsal: Rehearsal, rank: int) -> dict[str, str]:
-    on_host = rehearsal.ranks_on_host
+def _rank_variables(dry_run: DryRunSettings, rank: int) -> dict[str, str]:
+    on_host = dry_run.ranks_on_host
     return {
         "RANK": str(rank),
-        "WORLD_SIZE": str(rehearsal.ranks),
+        "WORLD_SIZE": str(dry_run.ranks),
         "LOCAL_RANK": str(rank % on_host),
         "LOCAL_WORLD_SIZE": str(on_host),
         "GROUP_RANK": str(rank // on_host),
-        REAL_RANKS: ",".join(map(str, rehearsal.real_ranks)) if rehearsal.folded else "",
+        REAL_RANKS: ",".join(map(str, dry_run.real_ranks)) if dry_run.folded else "",
     }
 
 
@@ -201,40 +201,39 @@ def report_failure(folder: Path, text: str) -> None:
     report(folder, RankFailure(own_rank(), text))
 
 
-def _run_replicas(rehearsal: Rehearsal, sandbox: Sandbox) -> int:
+def _run_replicas(dry_run: DryRunSettings, sandbox: Sandbox) -> int:
     """Run a fault-tolerant job under the real launcher."""
     options = Options(
-        command=rehearsal.command,
-        replicas=rehearsal.replicas,
-        ranks=len(rehearsal.real_ranks),
-        folder=rehearsal.folder,
+        command=dry_run.command,
+        replicas=dry_run.replicas,
+        ranks=len(dry_run.real_ranks),
+        folder=dry_run.folder,
         history=True,
         rest=0.1,
-        tries=1
-        + sum(1 + (kind_of(fault) in ("hang_at_start", "other_program")) for fault in rehearsal.faults),
+        tries=1 + sum(1 + (kind_of(fault) in ("hang_at_start", "other_program")) for fault in dry_run.faults),
     )
-    if rehearsal.nodes:
+    if dry_run.nodes:
         # The mock cannot be uninstalled, and a further attempt needs it with other settings.
-        return run_in_fork(rehearsal, partial(_run_on_nodes, rehearsal, sandbox, options))
-    return keep_job(rehearsal, partial(_forking_ranks, rehearsal, sandbox, partial(run_job, options)))
+        return run_in_fork(dry_run, partial(_run_on_nodes, dry_run, sandbox, options))
+    return keep_job(dry_run, partial(_forking_ranks, dry_run, sandbox, partial(run_job, options)))
 
 
-def _run_on_nodes(rehearsal: Rehearsal, sandbox: Sandbox, options: Options) -> int:
+def _run_on_nodes(dry_run: DryRunSettings, sandbox: Sandbox, options: Options) -> int:
     """Run the job as ``fthsdp launch`` and a ``fthsdp node`` for each node would, all on this machine."""
     token = os.environ["FTHSDP_TOKEN"] = secrets.token_hex(16)
 
     def node(number: int) -> int:
-        while not (rehearsal.folder / CONNECT).exists():  # the launcher listens by then
+        while not (dry_run.folder / CONNECT).exists():  # the launcher listens by then
             time.sleep(POLL_S)
         ignore_connections()
         return run_node(
-            Endpoint(LOOPBACK, port), token, options.job, "", rehearsal.command, host=f"node-{number}"
+            Endpoint(LOOPBACK, port), token, options.job, "", dry_run.command, host=f"node-{number}"
         )
 
     def nodes() -> list[Main]:
-        preloaded = preload(rehearsal.command)
-        mains = (partial(node, number) for number in range(rehearsal.nodes))
-        return [partial(_forking_ranks, rehearsal, sandbox, main, preloaded) for main in mains]
+        preloaded = preload(dry_run.command)
+        mains = (partial(node, number) for number in range(dry_run.nodes))
+        return [partial(_forking_ranks, dry_run, sandbox, main, preloaded) for main in mains]
 
     with socket.socket() as for_nodes, socket.socket() as for_store:
         for reserved in (for_nodes, for_store):  # so that they stay free while a killed job is away
@@ -244,22 +243,22 @@ def _run_on_nodes(rehearsal: Rehearsal, sandbox: Sandbox, options: Options) -> i
         options = dataclasses.replace(
             options,
             command=(),
-            ranks_per_node=rehearsal.processes // rehearsal.nodes,
+            ranks_per_node=dry_run.processes // dry_run.nodes,
             interface=LOOPBACK,
             port=port,
             store_port=for_store.getsockname()[1],
         )
-        return keep_job(rehearsal, partial(run_job, options), nodes)
+        return keep_job(dry_run, partial(run_job, options), nodes)
 
 
-def _run_once(rehearsal: Rehearsal) -> int:
+def _run_once(dry_run: DryRunSettings) -> int:
     """Run a job without fault tolerance, as torchrun would: the first failure ends all ranks.
 
     A job of a single rank gets none of torchrun's variables.
     """
     loop = Loop()
     processes = dict[int, Process]()
-    warm = WarmRanks(loop, rehearsal.command)
+    warm = WarmRanks(loop, dry_run.command)
     meeting = MeetingPoint(loop, LOOPBACK)
     torchrun_variables = {
         "MASTER_ADDR": LOOPBACK,
@@ -270,15 +269,15 @@ def _run_once(rehearsal: Rehearsal) -> int:
 
     def exited(rank: int) -> None:
         if status := processes[rank].poll():
-            report(rehearsal.folder, RankFailure(str(rank), f"exit status {status}"))
+            report(dry_run.folder, RankFailure(str(rank), f"exit status {status}"))
             loop.after(GRACE_S, loop.stop)
         if all(process.poll() is not None for process in processes.values()):
             loop.stop()
 
     def start() -> None:
-        for rank in rehearsal.real_ranks:
-            own = torchrun_variables | _rank_variables(rehearsal, rank) if rehearsal.ranks > 1 else {}
-            processes[rank] = warm.start(list(rehearsal.command), {**os.environ, **own}, stderr)
+        for rank in dry_run.real_ranks:
+            own = torchrun_variables | _rank_variables(dry_run, rank) if dry_run.ranks > 1 else {}
+            processes[rank] = warm.start(list(dry_run.command), {**os.environ, **own}, stderr)
             watch(loop, processes[rank], partial(exited, rank))
         reap(child_pids())  # the ranks, and the processes that have forked them
 

@@ -12,7 +12,7 @@ from ..gpu.models import MODELS, allowance_bytes, format_bytes
 from .host_fit import HostFit, host_fit, on_hosts
 from .planning import Caveat
 from .report import Blame, Optimizing, Report, Usage, rank_name
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 LONGEST_RUN_STEPS = 1_000_000  # of a job whose end is not known
 MEASURED_STEPS = 3  # from the step that ran out of memory
@@ -24,7 +24,7 @@ WHOLE_PROGRAM = "this covers the program to its end"
 class Fit(NamedTuple):
     """Holds whether the program fits into its GPUs, the bytes to spare, and the summary's first line.
 
-    fits:     None if the rehearsal cannot tell
+    fits:     None if the dry run cannot tell
     warnings: what the answer covers, and the reasons why the real run may need more
     need:     how much of a GPU's memory a program that fits takes, as "1.31 GiB of 79.00 GiB"
     problem:  why it does not fit, if the program has not failed of that
@@ -87,16 +87,16 @@ def is_failure_of_short_run(reports: Sequence[Report]) -> bool:
     return has_left and Blame.SHORT_RUN in blames and Blame.PROGRAM not in blames and not is_refused
 
 
-def leaks(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[Leak]:
+def leaks(dry_run: DryRunSettings, reports: Sequence[Report]) -> Iterator[Leak]:
     """Yield the growth that would end a job which ``--steps`` has cut short."""
     usages = usages_in(reports)
     if not (cut := [usage for usage in usages if usage.covered]):
         return
     last_step, steps = cut[0].last_step, max(usage.steps for usage in cut)
     end = f"of {last_step:,}" if last_step else "(if the job ends sooner, leave --steps out)"
-    rooms = [("a GPU", u.capacity_bytes - needed_bytes(rehearsal, u), u.growth_bytes) for u in cut]
-    if host := host_fit(rehearsal, reports):
-        growth = max(sum(use.growth_bytes for use in uses) for uses in on_hosts(rehearsal, reports))
+    rooms = [("a GPU", u.capacity_bytes - needed_bytes(dry_run, u), u.growth_bytes) for u in cut]
+    if host := host_fit(dry_run, reports):
+        growth = max(sum(use.growth_bytes for use in uses) for uses in on_hosts(dry_run, reports))
         rooms.append(("a host", host.capacity_bytes - host.needed_bytes, growth))
     for name, spare_bytes, growth in rooms:
         step = steps + spare_bytes // max(1, growth) + 1
@@ -112,7 +112,7 @@ def without_growth(report: Report) -> Report:
     return replace(report, growth_bytes=0, host=report.host and replace(report.host, growth_bytes=0))
 
 
-def without_limit(rehearsal: Rehearsal, reports: Sequence[Report]) -> Rehearsal | None:
+def without_limit(dry_run: DryRunSettings, reports: Sequence[Report]) -> DryRunSettings | None:
     """Return the settings that measure what a failed program needs, or None if it did not run out of memory.
 
     Only a run shows whether a program catches the error, as it may to find its batch size. So the first run
@@ -121,30 +121,30 @@ def without_limit(rehearsal: Rehearsal, reports: Sequence[Report]) -> Rehearsal 
     if not (refused := [usage for usage in usages_in(reports) if usage.refused_bytes]):
         return None
     return dataclasses.replace(
-        rehearsal,
+        dry_run,
         replicas=0,
         faults=(),
-        steps=rehearsal.steps or refused[0].steps + MEASURED_STEPS,
+        steps=dry_run.steps or refused[0].steps + MEASURED_STEPS,
         memory_errors=refused[0].memory_errors - 1,
     )
 
 
-def needed_bytes(rehearsal: Rehearsal, usage: Usage) -> int:
-    allowance = 0 if rehearsal.memory_bytes else allowance_bytes(usage.communicators)  # as --memory-gib says
+def needed_bytes(dry_run: DryRunSettings, usage: Usage) -> int:
+    allowance = 0 if dry_run.memory_bytes else allowance_bytes(usage.communicators)  # as --memory-gib says
     return max(usage.peak_bytes, usage.refused_bytes) + allowance
 
 
-def judge(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
+def judge(dry_run: DryRunSettings, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
     """Judge the GPUs and the hosts. ``trained`` says that the peak includes the state of an optimizer."""
-    host = host_fit(rehearsal, reports)
-    fit = _judge_gpus(rehearsal, reports, failed, trained)._replace(host=host)
+    host = host_fit(dry_run, reports)
+    fit = _judge_gpus(dry_run, reports, failed, trained)._replace(host=host)
     if fit.fits is False:
         return fit
     if host is not None and not host.fits:
         verdict = host.verdict + (f"; a GPU needs {fit.need}" if fit.need else "")
         problem = "the job runs out of host memory"
         return Fit(False, None, verdict, fit.warnings, host=host, problem=problem, subject="host memory")
-    if fit.fits and (leak := min(leaks(rehearsal, reports), default=None)):
+    if fit.fits and (leak := min(leaks(dry_run, reports), default=None)):
         verdict = f"DOES NOT FIT: {leak.words}; until now a GPU needs {fit.need}"
         problem = "the script keeps tensors of each step: detach what it logs, or call .item() on it"
         others = tuple(warning for warning in fit.warnings if warning.code != "growth")
@@ -155,7 +155,7 @@ def judge(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained
     return fit
 
 
-def _judge_gpus(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
+def _judge_gpus(dry_run: DryRunSettings, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
     if failed and (error := mock_error(reports)):
         return Fit(
             None, None, f"NOT KNOWN whether it fits: not tested, because of fthsdp's mock GPU: {error}"
@@ -163,9 +163,9 @@ def _judge_gpus(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, t
     usages = [usage for usage in usages_in(reports) if usage.peak_bytes or usage.refused_bytes]
     if not usages:
         return Fit(None, None, "NOT KNOWN whether it fits: no process that ended by itself has used a GPU")
-    most = max(usages, key=lambda usage: needed_bytes(rehearsal, usage) * (1 + ROUNDING * usage.unlimited))
-    spare_bytes = most.capacity_bytes - needed_bytes(rehearsal, most)
-    taken = f"{format_bytes(needed_bytes(rehearsal, most))} of {format_bytes(most.capacity_bytes)}"
+    most = max(usages, key=lambda usage: needed_bytes(dry_run, usage) * (1 + ROUNDING * usage.unlimited))
+    spare_bytes = most.capacity_bytes - needed_bytes(dry_run, most)
+    taken = f"{format_bytes(needed_bytes(dry_run, most))} of {format_bytes(most.capacity_bytes)}"
     refused = any(usage.refused_bytes for usage in usages)
     if refused and not failed:
         caught = f"it caught an out-of-memory error at {taken}, and trained no step after it"

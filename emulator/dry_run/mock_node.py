@@ -20,7 +20,7 @@ from .origin import ForkedOrigin
 from .placeholder_ranks import ignore_connections
 from .report import Unfold, read_reports
 from .scheduler import POLL_S, Main, keep_node
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 NEXT_ATTEMPT_S: Final = 120.0  # for the launcher to decide whether the job starts again
 
@@ -28,7 +28,7 @@ NEXT_ATTEMPT_S: Final = 120.0  # for the launcher to decide whether the job star
 class _NodeOrigin(ForkedOrigin):
     """Reads the dry run's settings from the job's folder, which a node learns from its launcher."""
 
-    rehearsal: Rehearsal | None = None
+    dry_run: DryRunSettings | None = None
 
     def __init__(self, gpus: str, command: tuple[str, ...], children: Children) -> None:
         self._command = command
@@ -37,22 +37,22 @@ class _NodeOrigin(ForkedOrigin):
         super().__init__(self._in_full_replica, _report_failure, sandbox=children.sandbox)
 
     def start(self, command: list[str], variables: dict[str, str], descriptor: int) -> Forked:
-        if self.rehearsal is None:
+        if self.dry_run is None:
             folder = _folder_in(variables)
-            job = described(folder, self._gpus).rehearsal(self._command, folder)
+            job = described(folder, self._gpus).dry_run(self._command, folder)
             if job.nodes:
-                light = job.shape.ranks - job.processes
-                check_memory(job.processes // job.nodes, 1, light // job.nodes, job.replicas)
+                placeholders = job.shape.ranks - job.processes
+                check_memory(job.processes // job.nodes, 1, placeholders // job.nodes, job.replicas)
                 ignore_connections()
                 os.environ[REAL_RANKS] = ",".join(map(str, job.real_ranks))  # for the node's messages
             self._children.describe(job)
             self._children.sandbox.make(folder, self._command)
-            self.rehearsal = job
+            self.dry_run = job
         return super().start(command, variables, descriptor)
 
     def _in_full_replica(self, environment: dict[str, str]) -> dict[str, str]:
         folder = _folder_in(environment)  # read again, since another launcher may have taken this node over
-        job = described(folder, self._gpus).rehearsal((), folder)
+        job = described(folder, self._gpus).dry_run((), folder)
         return rank_environment(job, environment) if job.folded else environment
 
 
@@ -74,12 +74,12 @@ def run_mock_node(gpus: str, command: tuple[str, ...], node: Main) -> int:
 def _serve(gpus: str, command: tuple[str, ...], children: Children, node: Main) -> int:
     with contextlib.closing(_NodeOrigin(gpus, command, children)) as origin:
         status = node()
-    if origin.rehearsal is not None and _starts_again(origin.rehearsal):
+    if origin.dry_run is not None and _starts_again(origin.dry_run):
         os.kill(os.getpid(), signal.SIGKILL)  # ``keep_node`` replaces a killed node
     return status
 
 
-def _starts_again(ended: Rehearsal) -> bool:
+def _starts_again(ended: DryRunSettings) -> bool:
     """Return whether the launcher repeats the job, with the script at more ranks."""
     latest_s = time.monotonic() + NEXT_ATTEMPT_S
     while any(isinstance(r, Unfold) for r in read_reports(ended.folder)) and time.monotonic() < latest_s:

@@ -31,7 +31,7 @@ from ..gpu.timing.recording import MIN_STEPS_IF_DROPPED
 from .faults import SCRIPT_STEPS, has_struck, script_steps
 from .progress import Progress, patience_s, report_stall, write_commit, write_progress
 from .report import EXTENDED, Substitute, report
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 POLL_S: Final = 0.05
 EXTRA_STEPS: Final = 20  # at most, for each fault
@@ -43,24 +43,24 @@ class Pacing:
     or that of ``--steps``, in which case the script ``has_room`` for more."""
 
     def __init__(
-        self, rehearsal: Rehearsal, driver: StrikingDriver, session: Session, until: int, has_room: bool
+        self, dry_run: DryRunSettings, driver: StrikingDriver, session: Session, until: int, has_room: bool
     ) -> None:
-        self._rehearsal = rehearsal
+        self._dry_run = dry_run
         self._driver = driver
         self._session = session
         self._until = until
         self._has_room = has_room
         self.is_over = False  # set at a SIGTERM, after which no replica returns
-        self._targets = rehearsal.targets
+        self._targets = dry_run.targets
         start_s = time.time() - psutil.Process().create_time()
-        self._patience_s = patience_s(rehearsal, driver.config, start_s)
+        self._patience_s = patience_s(dry_run, driver.config, start_s)
         self._waited_s = 0.0  # since all replicas trained, or one registered
         self._incarnations: object = None
         self._fault_is_due = self._awaits_fault()
         self._noted_round = 0
         self._whole_steps = 0  # the newest commits in a row that all replicas have trained
-        if until and rehearsal.faults and script_steps(rehearsal.folder) != until:
-            (rehearsal.folder / SCRIPT_STEPS).write_text(str(until))
+        if until and dry_run.faults and script_steps(dry_run.folder) != until:
+            (dry_run.folder / SCRIPT_STEPS).write_text(str(until))
 
     def note_commits(self) -> None:
         """Write the commits that this leader has newly seen, from which the recoveries are shown."""
@@ -68,7 +68,7 @@ class Pacing:
         if head is not None and head.chain and head.end.round > self._noted_round:
             for commit in head.chain:
                 if commit.round > self._noted_round:
-                    write_commit(self._rehearsal.folder, commit)
+                    write_commit(self._dry_run.folder, commit)
                     is_whole = len(commit.contributors) == self._driver.config.replicas
                     self._whole_steps = self._whole_steps + 1 if is_whole else 0
             self._noted_round = head.end.round
@@ -82,9 +82,9 @@ class Pacing:
         plan = head.plan
         # Every leader writes it, since a fast one may commit before the others get here.
         replicas = {member.replica: member.incarnation for member in plan.contributors}
-        write_progress(self._rehearsal.folder, Progress(plan.base.step, head.until, replicas, round))
-        if self._rehearsal.faults and (self._absent(head) or self._cannot_save_last(head)):
-            report(self._rehearsal.folder, PACED)
+        write_progress(self._dry_run.folder, Progress(plan.base.step, head.until, replicas, round))
+        if self._dry_run.faults and (self._absent(head) or self._cannot_save_last(head)):
+            report(self._dry_run.folder, PACED)
             latest = self._driver.loop.now() + self._driver.config.timeouts.round / 2
             self._driver.loop.after(POLL_S, partial(self._wait, round, latest, vote))
         else:
@@ -101,7 +101,7 @@ class Pacing:
         why = next(filter(None, (self._delay_of(head, replica) for replica in self._absent(head))), "")
         why = why or ("the disk is full" if self._cannot_save_last(head) else "")
         if why and self._waited_s > self._patience_s:
-            report_stall(self._rehearsal.folder, f"after {self._waited_s:.0f} s, {why}")
+            report_stall(self._dry_run.folder, f"after {self._waited_s:.0f} s, {why}")
         elif why and self._driver.loop.now() < latest:
             self._driver._waits._step_ticks = 0  # or the leader would warn of this wait
             self._driver.loop.after(POLL_S, partial(self._wait, round, latest, vote))
@@ -147,10 +147,10 @@ class Pacing:
 
     def _awaits_fault(self) -> bool:
         """Return whether a fault in one of the script's steps has yet to strike."""
-        rehearsal = self._rehearsal
+        dry_run = self._dry_run
         return any(
-            (fault.step or 0) < self._until and not has_struck(rehearsal.folder, index)
-            for index, fault in enumerate(rehearsal.spread_faults(self._until) or rehearsal.faults)
+            (fault.step or 0) < self._until and not has_struck(dry_run.folder, index)
+            for index, fault in enumerate(dry_run.spread_faults(self._until) or dry_run.faults)
             if PHASE_POINTS.get(fault.phase or "", fault.point)
             in (*STEP_POINTS, *COMMIT_POINTS, SUMMING_POINT)
         )
@@ -168,11 +168,11 @@ class Pacing:
         needs_more = self._fault_is_due or self._absent(head) or self._cannot_save_last(head)
         needs_more = needs_more or self._lacks_usual_steps(head)
         self._fault_is_due = self._fault_is_due and self._awaits_fault()
-        limit = self._until + EXTRA_STEPS * len(self._rehearsal.faults)
+        limit = self._until + EXTRA_STEPS * len(self._dry_run.faults)
         if not (needs_more and 0 < self._until <= head.end.step + 1 == head.until < limit):
             vote()
             return
-        report(self._rehearsal.folder, EXTENDED)
+        report(self._dry_run.folder, EXTENDED)
         driver = self._driver
         at = Connect(str(driver.settings.store), driver.config.job, driver.settings.token)
         HeadChange(driver.loop, at, _one_more_step, lambda outcome: vote(), driver.config.timeouts.chunk)

@@ -1,8 +1,8 @@
-"""Runs *light ranks*: the ranks of a replica that run the shipped driver, but not the user's script.
+"""Runs *placeholder ranks*: the ranks of a replica that run the shipped driver, but not the user's script.
 
 Each has its own connections, journal and checkpoints, and trains a ``SmallShard``. Hundreds share one process
 and its event loop, without torch and without threads. That process is a child of the first rank of its node
-that runs the script. As in a collective, a light rank finishes a gradient only when that rank has.
+that runs the script. As in a collective, a placeholder rank finishes a gradient only when that rank has.
 """
 
 from __future__ import annotations
@@ -49,9 +49,9 @@ from ftruntime.wire.loop import READ
 
 from ._load_meter import LoadMeter
 from ._shared_host import DialQueue, SparePorts
-from .settings import Rehearsal
+from .settings import DryRunSettings
 from .small_shard import BUCKET_BYTES, SmallShard
-from .striking import RehearsalInjector
+from .striking import DryRunInjector
 
 PROCESS_RANKS: Final = 512  # at most
 FEWEST_PROCESS_RANKS: Final = 64  # they start in the time that a further process needs for its imports
@@ -80,25 +80,27 @@ class Pass(NamedTuple):
 
 
 class LightProcesses:
-    """Starts light ranks at ``positions``, beside the rank that ``settings`` describe. That rank exits if
-    one of their processes fails. ``node`` is the id of the process that has started it."""
+    """Starts placeholder ranks at ``positions``, beside the rank that ``settings`` describe. That rank exits
+    if one of their processes fails. ``node`` is the id of the process that has started it."""
 
-    def __init__(self, rehearsal: Rehearsal, settings: Settings, positions: Sequence[int], node: int) -> None:
-        self._finish_s = FINISH_S * rehearsal.timeout_factor
+    def __init__(
+        self, dry_run: DryRunSettings, settings: Settings, positions: Sequence[int], node: int
+    ) -> None:
+        self._finish_s = FINISH_S * dry_run.timeout_factor
         self._children: list[tuple[subprocess.Popen[bytes], Connection]] = []
         self._loop_left = False
         own = {"PYTHONPATH": os.pathsep.join(sys.path[1:]), "OMP_NUM_THREADS": "1"}
         program = f"import gc; gc.disable(); from {__name__} import main; main()"
         command = bound([sys.executable, "-P", "-c", program])
         # A replica that restarts should fill the machine alone, because the others wait for it.
-        neighbours = max(1, rehearsal.nodes // rehearsal.shape.replicas) if _is_one_machine(settings) else 1
+        neighbours = max(1, dry_run.nodes // dry_run.shape.replicas) if _is_one_machine(settings) else 1
         count = _process_count(settings.config, positions, -(-len(os.sched_getaffinity(0)) // neighbours))
         for index in range(count):
             reading, writing = Pipe(duplex=False)
             with reading:
                 child = subprocess.Popen(command, stdin=reading.fileno(), env=os.environ | own)
             # Low positions have children in the tree, and so most connections. The stride spreads them.
-            writing.send((rehearsal, settings, positions[index::count], node))
+            writing.send((dry_run, settings, positions[index::count], node))
             self._children.append((child, writing))
             threading.Thread(target=self._watch, args=(child, settings), name="ft-light", daemon=True).start()
 
@@ -112,19 +114,20 @@ class LightProcesses:
         """Wait until the ranks have ended with the job. Raises RuntimeError if they have failed."""
         for child, _ in self._children:
             if status := child.wait(self._finish_s):
-                raise RuntimeError(f"light ranks have ended with status {status}")
+                raise RuntimeError(f"placeholder ranks have ended with status {status}")
 
     def _watch(self, child: subprocess.Popen[bytes], settings: Settings) -> None:
         status = child.wait()
         time.sleep(DETECTION_S)
         if status and not self._loop_left:
-            say(f"light ranks of replica {settings.replica} have ended with status {status}")
+            say(f"placeholder ranks of replica {settings.replica} have ended with status {status}")
             os._exit(status if status > 0 else AGAIN)
 
 
 def ignore_connections() -> None:
     """Make this node judge only by CPU time and files whether a starting rank works. To count the bytes on
-    TCP connections it lists all of the host's, and with those of light ranks it would miss its heartbeats."""
+    TCP connections it lists all of the host's, and with those of placeholder ranks it would miss its
+    heartbeats."""
     vars(traffic)["_connections"] = lambda family: iter(())
 
 
@@ -183,8 +186,8 @@ class LoopWorker(Worker):
             work.ready(bucket)
 
 
-class LightInjector(RehearsalInjector):
-    """Injects faults into a light rank. A crash or a pause hits all ranks of its process."""
+class LightInjector(DryRunInjector):
+    """Injects faults into a placeholder rank. A crash or a pause hits all ranks of its process."""
 
     driver: Driver
 
@@ -197,30 +200,32 @@ class LightInjector(RehearsalInjector):
 
 
 class LightHost:
-    """Runs the light ranks of one process. The arguments are those of ``LightProcesses``."""
+    """Runs the placeholder ranks of one process. The arguments are those of ``LightProcesses``."""
 
-    def __init__(self, rehearsal: Rehearsal, parent: Settings, positions: Sequence[int], node: int) -> None:
-        vars(wait_reports)["TICK_S"] = rehearsal.heartbeat_s
+    def __init__(
+        self, dry_run: DryRunSettings, parent: Settings, positions: Sequence[int], node: int
+    ) -> None:
+        vars(wait_reports)["TICK_S"] = dry_run.heartbeat_s
         # Every rank dials each absent replica twice in this interval, which can take all of the CPU time.
-        vars(link)["REST_S"] = rehearsal.heartbeat_s
-        vars(relay)["REPEAT_S"] *= rehearsal.heartbeat_s
-        processes = rehearsal.shape.ranks // len(positions) if rehearsal.nodes else rehearsal.shape.replicas
+        vars(link)["REST_S"] = dry_run.heartbeat_s
+        vars(relay)["REPEAT_S"] *= dry_run.heartbeat_s
+        processes = dry_run.shape.ranks // len(positions) if dry_run.nodes else dry_run.shape.replicas
         vars(client)["Dial"] = DialQueue(processes).dial
         self._loop = Loop()
-        self._rehearsal = rehearsal
+        self._dry_run = dry_run
         self._node = node
         self._running = len(positions)
         self._workers: list[LoopWorker] = []
         # The other all-reduces need torch.
         ftar = replace(parent.config.ftar, buckets=(BUCKET_BYTES,), sums="ring")
         shared = replace(parent, config=replace(parent.config, ftar=ftar), observe=Observe())
-        if rehearsal.replicas:
-            shared = replace(shared, checkpoints=parent.checkpoints or rehearsal.folder / CHECKPOINTS)
+        if dry_run.replicas:
+            shared = replace(shared, checkpoints=parent.checkpoints or dry_run.folder / CHECKPOINTS)
         if _is_one_machine(parent):  # each address has its own range of ports
             shared = replace(shared, interface=str(ipaddress.ip_address("127.64.0.0") + os.getpid()))
-        elif rehearsal.nodes:
+        elif dry_run.nodes:
             vars(links)["Listener"] = SparePorts().listener
-        self._meter = LoadMeter(rehearsal, shared, positions) if rehearsal.runs_all_drivers else None
+        self._meter = LoadMeter(dry_run, shared, positions) if dry_run.runs_all_drivers else None
         self._drivers = [self._driver(shared, position) for position in positions]
         _announce_model(self._drivers[0].journal)
 
@@ -231,7 +236,7 @@ class LightHost:
         )
         worker = LoopWorker(self._loop, settings, self._ended)
         self._workers.append(worker)
-        injector = LightInjector(self._rehearsal, (shared.replica, position))
+        injector = LightInjector(self._dry_run, (shared.replica, position))
         injector.parent = self._node
         # The clock belongs to the loop, which other ranks share, and a slow disk would stop that loop.
         left_out = (*CLOCK_KINDS, "disk_slow")
@@ -247,7 +252,7 @@ class LightHost:
             injector.driver = driver
             driver.arm(injector)
         if settings.positions:
-            driver.rank.member.hear_only(self._rehearsal.seating(shared.config.fan_out).family(position))
+            driver.rank.member.hear_only(self._dry_run.seating(shared.config.fan_out).family(position))
         if self._meter is not None:
             self._meter.follow(driver)
         return driver
@@ -287,8 +292,8 @@ class LightHost:
 
 
 def _announce_model(journal: EventJournal) -> None:
-    """Tell the checker, once the rank has registered, that it can compute the states of this life's light
-    ranks. Those of earlier releases trained another model."""
+    """Tell the checker, once the rank has registered, that it can compute the states of this life's
+    placeholder ranks. Those of earlier releases trained another model."""
     log_initial_state = journal.initial
 
     def initial() -> None:
@@ -299,7 +304,7 @@ def _announce_model(journal: EventJournal) -> None:
 
 
 def main() -> None:
-    """Run the light ranks that the parent describes on standard input, until the job is over."""
+    """Run the placeholder ranks that the parent describes on standard input, until the job is over."""
     raise_file_limit()
     vars(connection)["BUFFER"] = 512  # it grows when it must
     # The kernel sends probes in bursts. Those of half a million sockets overflow its queue, and it then
@@ -309,8 +314,8 @@ def main() -> None:
     for module, name in ((process, "own_address"), (clock_names, "clock_name")):  # the same for all ranks
         vars(module)[name] = cache(vars(module)[name])
     pipe = Connection(0)
-    rehearsal, settings, positions, node = pipe.recv()
-    host = LightHost(rehearsal, settings, positions, node)
+    dry_run, settings, positions, node = pipe.recv()
+    host = LightHost(dry_run, settings, positions, node)
     gc.freeze()  # the modules and drivers stay to the end
     gc.set_threshold(UNCOLLECTED_OBJECTS * len(positions), 50, 100)
     gc.enable()

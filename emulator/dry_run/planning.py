@@ -1,4 +1,4 @@
-"""The file in a rehearsal's folder from which ``fthsdp validate`` takes the job's sizes."""
+"""The file in a dry run's folder from which ``fthsdp validate`` takes the job's sizes."""
 
 from __future__ import annotations
 

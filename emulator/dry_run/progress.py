@@ -27,7 +27,7 @@ from ._start_phase import FILES, slowest_phase
 from ._story import EVENTS, Event, Injected, timed
 from .faults import struck_file
 from .report import append_line
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 PROGRESS: Final = "lives/progress"
 COMMITS: Final = "lives/commits"
@@ -66,10 +66,10 @@ def report_stall(folder: Path, why: str) -> None:
     (folder / STALL).write_text(why)
 
 
-def patience_s(rehearsal: Rehearsal, config: JobConfig, start_s: float) -> float:
+def patience_s(dry_run: DryRunSettings, config: JobConfig, start_s: float) -> float:
     """Return how long a sound job may stand still under its faults, if a start takes ``start_s``."""
     seconds = config.timeouts.round + 2 * config.timeouts.chunk + 3 * start_s
-    for fault in rehearsal.faults:
+    for fault in dry_run.faults:
         seconds += sum(getattr(fault, name, 0.0) for name in ("duration", "delay", "seconds"))
         if kind_of(fault) in ("hang", "hang_at_start"):
             seconds += 2 * hang_seconds() + config.timeouts.close
@@ -77,25 +77,25 @@ def patience_s(rehearsal: Rehearsal, config: JobConfig, start_s: float) -> float
 
 
 class ProgressWatch:
-    """Follows the job of ``rehearsal`` from the process that has started it. With ``has_hosts``, the
+    """Follows the job of ``dry_run`` from the process that has started it. With ``has_hosts``, the
     job need not wait for a scheduler before it starts. ``is_alone`` says that nothing else prints."""
 
-    def __init__(self, rehearsal: Rehearsal, has_hosts: bool, is_alone: bool = False) -> None:
+    def __init__(self, dry_run: DryRunSettings, has_hosts: bool, is_alone: bool = False) -> None:
         self._has_bar = is_alone and sys.stderr.isatty()
         self._bar = ""
         self._injected: set[int] = set()
         self._has_trained: set[int] = set()
         self._commit: Commit | None = None  # the newest that was read
         self._read_bytes = 0  # of ``COMMITS``
-        self._placing_s = PLACING_S * rehearsal.timeout_factor if has_hosts else math.inf
-        self._rehearsal = rehearsal
+        self._placing_s = PLACING_S * dry_run.timeout_factor if has_hosts else math.inf
+        self._dry_run = dry_run
         self.restart_clock()
         self._progress: Progress | None = None
         self._patience_s = 0.0  # unknown until a rank has made its Trainer
         self._earlier_config = self._config_version()  # of an earlier launch in this folder
         for name in (PROGRESS, COMMITS, STALL, EVENTS):
-            (rehearsal.folder / name).unlink(missing_ok=True)
-        for file in rehearsal.folder.glob(f"{FILES}*"):
+            (dry_run.folder / name).unlink(missing_ok=True)
+        for file in dry_run.folder.glob(f"{FILES}*"):
             file.unlink()
 
     def restart_clock(self) -> None:
@@ -105,7 +105,7 @@ class ProgressWatch:
     def look(self) -> str:
         """Show new faults, recoveries and the progress. Return why the job counts as stalled, or ""."""
         now = time.monotonic()
-        folder = self._rehearsal.folder
+        folder = self._dry_run.folder
         self.show_events()
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # it is being written
             progress = msgspec.json.decode((folder / PROGRESS).read_bytes(), type=Progress)
@@ -118,8 +118,8 @@ class ProgressWatch:
             return f"the launcher has started no replica in {now - self._began:.0f} s"
         is_new = not self._patience_s and self._config_version() != self._earlier_config
         if is_new and (config := noted_config(folder / "journals")):
-            self._patience_s = patience_s(self._rehearsal, config, now - self._began)
-        if not self._patience_s or any(map(self._is_busy, range(self._rehearsal.replicas))):
+            self._patience_s = patience_s(self._dry_run, config, now - self._began)
+        if not self._patience_s or any(map(self._is_busy, range(self._dry_run.replicas))):
             self._moved = now
         if now - self._moved > self._patience_s:
             return f"no step for {now - self._moved:.0f} s: {self._state()}"
@@ -127,7 +127,7 @@ class ProgressWatch:
 
     def show_events(self) -> None:
         """Show the new recoveries and faults."""
-        with contextlib.suppress(OSError), (self._rehearsal.folder / COMMITS).open("rb") as file:
+        with contextlib.suppress(OSError), (self._dry_run.folder / COMMITS).open("rb") as file:
             file.seek(self._read_bytes)
             for line in file.read().split(b"\n")[:-1]:
                 self._read_bytes += len(line) + 1
@@ -144,7 +144,7 @@ class ProgressWatch:
         """Show ``event``, and keep it for the report."""
         self.say(event.words)
         with contextlib.suppress(OSError):
-            append_line(self._rehearsal.folder / EVENTS, event)
+            append_line(self._dry_run.folder / EVENTS, event)
 
     def clear(self) -> None:
         """Take the progress bar off the terminal."""
@@ -164,9 +164,9 @@ class ProgressWatch:
             self.say(f"progress: {self._state()}")
 
     def _show_faults(self) -> None:
-        shape = self._rehearsal.shape
-        for index, fault in enumerate(self._rehearsal.faults):
-            file = struck_file(self._rehearsal.folder, index, "anywhere")
+        shape = self._dry_run.shape
+        for index, fault in enumerate(self._dry_run.faults):
+            file = struck_file(self._dry_run.folder, index, "anywhere")
             if index in self._injected or not file.exists():
                 continue
             self._injected.add(index)
@@ -199,30 +199,30 @@ class ProgressWatch:
             self._has_trained.add(member.replica)
 
     def _config_version(self) -> int:
-        file = self._rehearsal.folder / "journals" / CONFIG
+        file = self._dry_run.folder / "journals" / CONFIG
         return file.stat().st_mtime_ns if file.exists() else 0
 
     def _is_busy(self, replica: int) -> bool:
         try:
-            return time.time() - busy_file(self._rehearsal.folder, replica).stat().st_mtime < hang_seconds()
+            return time.time() - busy_file(self._dry_run.folder, replica).stat().st_mtime < hang_seconds()
         except FileNotFoundError:
             return False
 
     def _state(self) -> str:
-        rehearsal = self._rehearsal
+        dry_run = self._dry_run
         if self._progress is None:
             # Under ``fthsdp launch``, a missing rank may also be waiting for its node.
-            processes = rehearsal.processes if rehearsal.command else 0
-            phase = slowest_phase(rehearsal.folder, range(rehearsal.replicas), processes)
-            return f"{rehearsal.shape.ranks:,} ranks are starting{phase and f': {phase}'}"
+            processes = dry_run.processes if dry_run.command else 0
+            phase = slowest_phase(dry_run.folder, range(dry_run.replicas), processes)
+            return f"{dry_run.shape.ranks:,} ranks are starting{phase and f': {phase}'}"
         step, until, replicas, _ = self._progress
-        faults = f", {len(self._injected)}/{len(rehearsal.faults)} faults injected"
+        faults = f", {len(self._injected)}/{len(dry_run.faults)} faults injected"
         end = f"/{until}" if until else ""
-        up = f"{len(replicas)}/{rehearsal.replicas} replicas up"
-        down = set(range(rehearsal.replicas)) - set(replicas)
-        if down and (phase := slowest_phase(rehearsal.folder, down)):
+        up = f"{len(replicas)}/{dry_run.replicas} replicas up"
+        down = set(range(dry_run.replicas)) - set(replicas)
+        if down and (phase := slowest_phase(dry_run.folder, down)):
             up += f" (starting: {phase})"
-        return f"{step}{end} steps done, {up}{faults if rehearsal.faults else ''}"
+        return f"{step}{end} steps done, {up}{faults if dry_run.faults else ''}"
 
 
 def _write(text: str) -> None:

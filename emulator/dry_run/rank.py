@@ -59,7 +59,7 @@ from .report import (
 )
 from .scratch.folder import current
 from .scratch.hooks import adapt_libraries
-from .settings import SCRATCH, SETTINGS_VARIABLE, Rehearsal
+from .settings import SCRATCH, SETTINGS_VARIABLE, DryRunSettings
 from .step_time import save_recordings
 
 _peaks_of = cache(TrainerPeaks)
@@ -80,27 +80,27 @@ def prepare() -> None:
 def enter(is_fork: bool) -> None:
     """Set up reporting in a new process on mock GPUs. ``is_fork`` is true for a rank that the launcher
     forked, which also gets fault injection, and false for a subprocess of the user's program."""
-    rehearsal = _settings()
+    dry_run = _settings()
     machine = installed()
     assert machine is not None
-    if not rehearsal.on_cpu:
-        atexit.register(_report_usage, rehearsal, machine)
+    if not dry_run.on_cpu:
+        atexit.register(_report_usage, dry_run, machine)
     if not is_fork:
-        sys.excepthook = partial(_report_error, rehearsal, sys.excepthook)
+        sys.excepthook = partial(_report_error, dry_run, sys.excepthook)
         return
-    if rehearsal.replicas:
-        own_phase.follow(rehearsal.folder, int(os.environ["FTHSDP_REPLICA"]), int(os.environ["RANK"]))
-    if rehearsal.faults:
+    if dry_run.replicas:
+        own_phase.follow(dry_run.folder, int(os.environ["FTHSDP_REPLICA"]), int(os.environ["RANK"]))
+    if dry_run.faults:
         from .striking import injector_of
 
-        injector = injector_of(rehearsal, (int(os.environ["FTHSDP_REPLICA"]), int(os.environ["RANK"])))
+        injector = injector_of(dry_run, (int(os.environ["FTHSDP_REPLICA"]), int(os.environ["RANK"])))
         at_start(injector)
         injector.follow_job_faults()
         injector.watch_disk()
-    if not is_python(rehearsal.command):
+    if not is_python(dry_run.command):
         scratch = current()
         assert scratch is not None
-        _become(scratch.relocated(rehearsal.command))
+        _become(scratch.relocated(dry_run.command))
     if machine.user_pid:  # a library that was imported early has used CUDA
         machine.user_pid = os.getpid()
     torch.set_num_threads(1)  # renews the pool after the fork, before the threads of autograd race to do it
@@ -115,44 +115,44 @@ class _PrivateUnpickler(pickle.Unpickler):
         return getattr(__import__(module, fromlist=[name]), name)
 
 
-def _settings() -> Rehearsal:
+def _settings() -> DryRunSettings:
     with open(os.environ[SETTINGS_VARIABLE], "rb") as file:
-        rehearsal: Rehearsal = _PrivateUnpickler(file).load()
-    return rehearsal
+        dry_run: DryRunSettings = _PrivateUnpickler(file).load()
+    return dry_run
 
 
-def _report_error(rehearsal: Rehearsal, print_error: Callable[..., object], *raised: Any) -> None:
-    report(rehearsal.folder, RankFailure(own_rank(), f"{raised[0].__name__}: {raised[1]}"))
+def _report_error(dry_run: DryRunSettings, print_error: Callable[..., object], *raised: Any) -> None:
+    report(dry_run.folder, RankFailure(own_rank(), f"{raised[0].__name__}: {raised[1]}"))
     print_error(*raised)
 
 
-def _install(rehearsal: Rehearsal) -> Machine:
+def _install(dry_run: DryRunSettings) -> Machine:
     torch.set_num_threads(1)  # OpenMP does not survive a fork
     machine = (
-        install_process_groups(rehearsal.gpus, rehearsal.compute_bytes)
-        if rehearsal.on_cpu
+        install_process_groups(dry_run.gpus, dry_run.compute_bytes)
+        if dry_run.on_cpu
         else install(
-            rehearsal.gpus,
-            memory_bytes=rehearsal.memory_bytes,
-            compute_bytes=rehearsal.compute_bytes,
-            order_seed=rehearsal.order_seed,
-            eager=rehearsal.eager,
-            expert_skew=rehearsal.expert_skew,
+            dry_run.gpus,
+            memory_bytes=dry_run.memory_bytes,
+            compute_bytes=dry_run.compute_bytes,
+            order_seed=dry_run.order_seed,
+            eager=dry_run.eager,
+            expert_skew=dry_run.expert_skew,
         )
     )
 
     def ignores(text: str) -> bool:
-        if ignored := next((part for part in rehearsal.ignored_races if part in text), None):
+        if ignored := next((part for part in dry_run.ignored_races if part in text), None):
             machine.substitute("race check", f"races that mention {ignored} were ignored")
         return bool(ignored)
 
     def found(text: str) -> None:
         echo(f"{rank_name(own_rank())}: {text}")
-        report(rehearsal.folder, Finding(own_rank(), text))
+        report(dry_run.folder, Finding(own_rank(), text))
 
     def unfold(ranks: list[int]) -> None:
         echo(f"{rank_name(own_rank())} stops: a send, recv, broadcast or scatter needs a folded rank")
-        report(rehearsal.folder, Unfold(ranks))
+        report(dry_run.folder, Unfold(ranks))
         os._exit(import_module("ftruntime.driver.process").FOR_GOOD)
 
     last_step = 0
@@ -163,41 +163,41 @@ def _install(rehearsal: Rehearsal) -> Machine:
             machine.end_step()
             _host_of(machine).end_step()
         last_step = steps
-        note_optimizer(rehearsal.folder, has_stepped=True)
-        if rehearsal.steps and steps >= rehearsal.steps:
-            machine.substitute("the rest of the training", f"not run after step {rehearsal.steps}")
-            if not (peaks.due or rehearsal.replicas):
-                _save_recording(rehearsal, machine)
+        note_optimizer(dry_run.folder, has_stepped=True)
+        if dry_run.steps and steps >= dry_run.steps:
+            machine.substitute("the rest of the training", f"not run after step {dry_run.steps}")
+            if not (peaks.due or dry_run.replicas):
+                _save_recording(dry_run, machine)
             peaks.due = True
-            loop_end.stepped(steps - rehearsal.steps)
+            loop_end.stepped(steps - dry_run.steps)
 
     def timed_out(seconds: float) -> None:
-        _report_usage(rehearsal, machine, TimeoutError(f"the dry run has stopped it after {seconds:.0f} s"))
+        _report_usage(dry_run, machine, TimeoutError(f"the dry run has stopped it after {seconds:.0f} s"))
         os._exit(1)
 
     peaks = _peaks_of(machine)
     loop_end.on_timeout = timed_out
-    if not rehearsal.on_cpu:
-        _watch_optimizers(rehearsal, machine)
-    if rehearsal.steps:
+    if not dry_run.on_cpu:
+        _watch_optimizers(dry_run, machine)
+    if dry_run.steps:
         when_imported("transformers.trainer", peaks.adapt)
-    machine.memory_errors = rehearsal.memory_errors
+    machine.memory_errors = dry_run.memory_errors
     _keep_errors_of_spawn()
     adapt_libraries()
-    save_sparsely(rehearsal.compute_bytes)
+    save_sparsely(dry_run.compute_bytes)
     SkippedSaves(machine)
     adapt_deepspeed(machine)
     adapt_hugging_face(machine)
     user_tests.watch(machine)
     machine.recorder.on_step = stepped
-    machine.recorder.on_full = partial(_save_recording, rehearsal, machine)
+    machine.recorder.on_full = partial(_save_recording, dry_run, machine)
     machine.ignores, machine.on_finding = ignores, found
     machine.on_folded_peer = unfold
-    machine.on_substitute = lambda part, instead: report(rehearsal.folder, Substitute(part, instead))
+    machine.on_substitute = lambda part, instead: report(dry_run.folder, Substitute(part, instead))
     return machine
 
 
-def _watch_optimizers(rehearsal: Rehearsal, machine: Machine) -> None:
+def _watch_optimizers(dry_run: DryRunSettings, machine: Machine) -> None:
     """Note whether the program makes an optimizer. On a GPU, only a step after the model has run counts as
     one, since loading a checkpoint may step an optimizer too."""
     add_group = torch.optim.Optimizer.add_param_group
@@ -205,12 +205,12 @@ def _watch_optimizers(rehearsal: Rehearsal, machine: Machine) -> None:
     @wraps(add_group)
     def add_noted(*args: Any, **kwargs: Any) -> None:
         if not user_tests.is_testing():  # a test need not train
-            note_optimizer(rehearsal.folder, has_stepped=False)
+            note_optimizer(dry_run.folder, has_stepped=False)
         add_group(*args, **kwargs)
 
     def stepped(*arguments: object) -> None:
         if not machine.user_pid:
-            note_optimizer(rehearsal.folder, has_stepped=True)
+            note_optimizer(dry_run.folder, has_stepped=True)
 
     replace(torch.optim.Optimizer, add_param_group=add_noted)
     disable: Any = torch.compiler.disable
@@ -238,20 +238,20 @@ def _adapt_trainer(machine: Machine) -> None:
     from ftruntime.train.job import Job
     from ftruntime.train.model import shards
 
-    from .execution import RehearsedExecution
+    from .execution import DryRunExecution
 
-    RehearsedExecution.rehearsal = rehearsal = _settings()
-    RehearsedExecution.machine = machine
-    if rehearsal.folded:
+    DryRunExecution.dry_run = dry_run = _settings()
+    DryRunExecution.machine = machine
+    if dry_run.folded:
         instead = "one share stood for all of the data; --unfold a rank that has another"
         vars(_sampler_shares)["note_single_share"] = partial(machine.substitute, "sampler shares", instead)
-    RehearsedExecution.scratch = scratch = rehearsal.folder.absolute() / SCRATCH
-    Job.execution = RehearsedExecution
-    vars(shards)["gathered"] = RehearsedExecution.gather_shares  # a ``Job`` asks before it has an execution
-    if rehearsal.replicas:
-        import_module("._job_facts", __package__).watch_pauses(rehearsal, machine)
-    confine_trainer((rehearsal.folder if rehearsal.replicas else scratch) / "checkpoints")
-    if rehearsal.replicas:  # here, so that the ranks of a warm process share it
+    DryRunExecution.scratch = scratch = dry_run.folder.absolute() / SCRATCH
+    Job.execution = DryRunExecution
+    vars(shards)["gathered"] = DryRunExecution.gather_shares  # a ``Job`` asks before it has an execution
+    if dry_run.replicas:
+        import_module("._job_facts", __package__).watch_pauses(dry_run, machine)
+    confine_trainer((dry_run.folder if dry_run.replicas else scratch) / "checkpoints")
+    if dry_run.replicas:  # here, so that the ranks of a warm process share it
         with contextlib.suppress(ImportError):  # they then use another all-reduce
             import_module(".mock_ftar", __package__).import_transport()
 
@@ -266,13 +266,13 @@ def _become(command: list[str]) -> None:
     os.execvp("bash", ["bash", *command])
 
 
-def _report_usage(rehearsal: Rehearsal, machine: Machine, error: BaseException | None = None) -> None:
+def _report_usage(dry_run: DryRunSettings, machine: Machine, error: BaseException | None = None) -> None:
     used = [(device, found) for device, found in enumerate(machine.allocators) if found.peak_bytes]
     fullest = max(machine.allocators, key=lambda allocator: allocator.peak_bytes)
     peaks = _peaks_of(machine)
     error = error or getattr(sys, "last_value", None)
     mock_error = own_error(machine, error)
-    blame = None if error is None or rehearsal.replicas else loop_end.blame(error, bool(mock_error))
+    blame = None if error is None or dry_run.replicas else loop_end.blame(error, bool(mock_error))
     is_late = loop_end.has_left and blame in (Blame.SHORT_RUN, Blame.OTHER_RANK)
     refused_bytes = max(allocator.refused_bytes for allocator in machine.allocators)
     machine.end_part(is_usual=error is None)
@@ -288,9 +288,9 @@ def _report_usage(rehearsal: Rehearsal, machine: Machine, error: BaseException |
         refused_bytes=refused_bytes if error is None or _follows_out_of_memory(error) else 0,
         memory_errors=max(allocator.failures for allocator in machine.allocators),
         retries=fullest.retries,
-        unlimited=rehearsal.memory_errors is not None,
+        unlimited=dry_run.memory_errors is not None,
         steps=machine.trend.steps,
-        covered=_covered(rehearsal, peaks, is_whole=error is None and not loop_end.has_failed),
+        covered=_covered(dry_run, peaks, is_whole=error is None and not loop_end.has_failed),
         last_step=loop_end.last_step,
         growth_bytes=machine.trend.growth_bytes,
         shapes_differ=machine.trend.shapes_differ and not peaks.ran_longest,
@@ -303,16 +303,16 @@ def _report_usage(rehearsal: Rehearsal, machine: Machine, error: BaseException |
         disturbed_steps=machine.recorder.dropped_steps,
         usual_bytes=machine.usual_peak_bytes,
     )
-    if os.path.isdir(rehearsal.folder):
+    if os.path.isdir(dry_run.folder):
         note_uncompiled(machine)
-        report(rehearsal.folder, usage)
-        _save_recording(rehearsal, machine)
+        report(dry_run.folder, usage)
+        _save_recording(dry_run, machine)
 
 
-def _covered(rehearsal: Rehearsal, peaks: TrainerPeaks, is_whole: bool) -> str:
+def _covered(dry_run: DryRunSettings, peaks: TrainerPeaks, is_whole: bool) -> str:
     if not (peaks.due or loop_end.has_left):
         return ""
-    ran, missed = [f"the first {rehearsal.steps} steps", *peaks.covered], [*peaks.missed]
+    ran, missed = [f"the first {dry_run.steps} steps", *peaks.covered], [*peaks.missed]
     (ran if is_whole else missed).append("the code after the loop")
     return f"this covers {', '.join(ran)}, but not {' or '.join(missed)}"
 
@@ -345,10 +345,10 @@ def _follows_out_of_memory(error: BaseException | None) -> bool:
     return any(isinstance(each, torch.OutOfMemoryError) for each in chain)
 
 
-def _save_recording(rehearsal: Rehearsal, machine: Machine) -> None:
+def _save_recording(dry_run: DryRunSettings, machine: Machine) -> None:
     job = "/".join(
         os.getenv(name, "") for name in ("FTHSDP_LIFE", "FTHSDP_REPLICA", "WORLD_SIZE", "MASTER_PORT")
     )
     recording = machine.recorder.take(job, int(os.getenv("RANK", "0")))
-    if recording.steps and os.path.isdir(rehearsal.folder):
-        save_recordings(rehearsal.folder, [recording])
+    if recording.steps and os.path.isdir(dry_run.folder):
+        save_recordings(dry_run.folder, [recording])

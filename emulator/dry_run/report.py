@@ -1,4 +1,4 @@
-"""Defines the reports that a rehearsal's processes send to ``fthsdp run``. They go through a file, which that
+"""Defines the reports that a dry run's processes send to ``fthsdp run``. They go through a file, which that
 command deletes at the end."""
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ class Sizes(msgspec.Struct, tag=True):
     gradient_bytes: int
     state_bytes: int
     step_s: float
-    witnessed: bool  # whether witnesses stood for the gradients or for tensors of the state
+    witnessed: bool  # whether tracked elements stood for the gradients or for tensors of the state
 
 
 class Unexamined(msgspec.Struct, tag=True):

@@ -30,7 +30,7 @@ from ._orphans import reap_orphans
 from .faults import JOB_KINDS, has_struck, victims
 from .progress import OUTPUT, ProgressWatch, busy_file
 from .report import Stall, Stopped, report
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 POLL_S: Final = 0.1
 END_S: Final = 30.0
@@ -109,39 +109,39 @@ def keep_node(main: Main) -> int:
     return status if status >= 0 else 1
 
 
-def run_in_fork(rehearsal: Rehearsal, main: Main) -> int:
+def run_in_fork(dry_run: DryRunSettings, main: Main) -> int:
     """Call ``main`` in a child process, so that this one keeps its state. Return its exit status."""
     task = Task(main)
-    with _forwarding_signals(task, partial(report, rehearsal.folder, Stopped())):
+    with _forwarding_signals(task, partial(report, dry_run.folder, Stopped())):
         while (status := task.process.poll()) is None:
             reap_orphans([task.process.pid])
             time.sleep(POLL_S)
     return status if status >= 0 else 1
 
 
-def _naming_ranks(rehearsal: Rehearsal, is_quiet: bool, main: Main) -> int:
+def _naming_ranks(dry_run: DryRunSettings, is_quiet: bool, main: Main) -> int:
     """Run a launcher or a node, and tell it which ranks its processes are."""
     if is_quiet:
-        with (rehearsal.folder / OUTPUT).open("ab") as output:
+        with (dry_run.folder / OUTPUT).open("ab") as output:
             os.dup2(output.fileno(), 1)
             os.dup2(output.fileno(), 2)
-    if rehearsal.folded:
-        os.environ[REAL_RANKS] = ",".join(map(str, rehearsal.real_ranks))
+    if dry_run.folded:
+        os.environ[REAL_RANKS] = ",".join(map(str, dry_run.real_ranks))
     return main()
 
 
-def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Callable[[], Sequence[Main]] | None = None) -> int:
+def keep_job(dry_run: DryRunSettings, launch: Main, nodes: Callable[[], Sequence[Main]] | None = None) -> int:
     """Run a launcher, and those of its nodes that are on this machine. Return the job's exit status.
 
     ``nodes`` returns them, and may take seconds, in which the launcher starts its store.
     """
-    folder = rehearsal.folder
-    is_quiet = bool(rehearsal.command)  # ``fthsdp launch`` has none, and must say how nodes can join
-    watch = ProgressWatch(rehearsal, has_hosts=nodes is not None, is_alone=is_quiet)
-    ahead = {index: f for index, f in enumerate(rehearsal.faults) if not has_struck(folder, index)}
+    folder = dry_run.folder
+    is_quiet = bool(dry_run.command)  # ``fthsdp launch`` has none, and must say how nodes can join
+    watch = ProgressWatch(dry_run, has_hosts=nodes is not None, is_alone=is_quiet)
+    ahead = {index: f for index, f in enumerate(dry_run.faults) if not has_struck(folder, index)}
     breaks_hosts = any(kind_of(fault) in DEVICE_ERRORS for fault in ahead.values())
-    launcher = Task(partial(_naming_ranks, rehearsal, is_quiet, launch))
-    others = [Task(partial(_naming_ranks, rehearsal, is_quiet, main)) for main in (nodes or list)()]
+    launcher = Task(partial(_naming_ranks, dry_run, is_quiet, launch))
+    others = [Task(partial(_naming_ranks, dry_run, is_quiet, main)) for main in (nodes or list)()]
     tasks = [launcher, *others]
     watch.restart_clock()
     stops: list[Stopped] = []
@@ -156,8 +156,8 @@ def keep_job(rehearsal: Rehearsal, launch: Main, nodes: Callable[[], Sequence[Ma
                 for index in [index for index in ahead if has_struck(folder, index)]:
                     fault = ahead.pop(index)
                     if isinstance(fault, Notice):
-                        _preempt(tasks, fault.seconds * rehearsal.timeout_factor, watch, lambda: not stops)
-                    _strike(rehearsal, fault, launcher)
+                        _preempt(tasks, fault.seconds * dry_run.timeout_factor, watch, lambda: not stops)
+                    _strike(dry_run, fault, launcher)
                 if any([node.revive() for node in others]):  # it has said why
                     launcher.send(signal.SIGUSR1)
                 if breaks_hosts:
@@ -203,7 +203,7 @@ def _submit_again(tasks: Sequence[Task]) -> None:
         task.start()
 
 
-def _strike(rehearsal: Rehearsal, fault: AnyFault, launcher: Task) -> None:
+def _strike(dry_run: DryRunSettings, fault: AnyFault, launcher: Task) -> None:
     """Carry out the part of a fault that hits the launcher's host. A rank has begun the fault."""
     kind = kind_of(fault)
     if kind == "store_restart" and (store := store_of(launcher.process.pid)):
@@ -212,8 +212,8 @@ def _strike(rehearsal: Rehearsal, fault: AnyFault, launcher: Task) -> None:
     elif kind in ("job_killed", "launcher_killed"):
         _submit_again([launcher])
     kills = kind in ("crash", *JOB_KINDS, *DEVICE_ERRORS)
-    for replica in victims(fault, rehearsal.shape) if kills else ():  # its leader may have left the file
-        busy_file(rehearsal.folder, replica).unlink(missing_ok=True)
+    for replica in victims(fault, dry_run.shape) if kills else ():  # its leader may have left the file
+        busy_file(dry_run.folder, replica).unlink(missing_ok=True)
 
 
 def _repair_hosts(records: HostRecords) -> None:

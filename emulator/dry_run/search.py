@@ -1,4 +1,4 @@
-"""Rehearses a command for several values of its placeholders, and ranks those that fit by their speed.
+"""Dry-runs a command for several values of its placeholders, and ranks those that fit by their speed.
 
 An *axis* is a placeholder with the list or range of values that ``--vary`` gives it.
 """
@@ -96,19 +96,19 @@ def listed(axes: Axes) -> list[Values]:
     return [dict(zip(axes, values, strict=True)) for values in itertools.product(*choices)]
 
 
-def trials(axes: Axes, rehearse: Callable[[Values], Trial]) -> Iterator[Trial]:
+def trials(axes: Axes, run_dry: Callable[[Values], Trial]) -> Iterator[Trial]:
     """Run each combination of the ``--vary`` values on mock GPUs, and yield the results. For a numeric range,
     search for the largest value that fits in GPU memory."""
     ranges = [(name, values) for name, values in axes.items() if isinstance(values, range)]
     for values in listed(axes):
         if ranges:
-            yield from _up_to_the_largest(values, *ranges[0], rehearse)
+            yield from _up_to_the_largest(values, *ranges[0], run_dry)
         else:
-            yield rehearse(values)
+            yield run_dry(values)
 
 
 def _up_to_the_largest(
-    values: Values, name: str, numbers: range, rehearse: Callable[[Values], Trial]
+    values: Values, name: str, numbers: range, run_dry: Callable[[Values], Trial]
 ) -> Iterator[Trial]:
     """Search ``numbers`` for the largest value that fits in GPU memory, and yield each trial. Memory grows
     about linearly with batch size or sequence length, so two values that fit predict the limit."""
@@ -117,7 +117,7 @@ def _up_to_the_largest(
     number = numbers.start
     misses = 0
     while True:
-        yield (trial := rehearse(values | {name: str(number)}))
+        yield (trial := run_dry(values | {name: str(number)}))
         if trial.summary["fits"] is None:
             return  # It failed for another reason, which says nothing about larger or smaller values.
         if trial.summary["fits"]:

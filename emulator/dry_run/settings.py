@@ -1,4 +1,4 @@
-"""The settings of a rehearsal: its program, its faults, and the ranks that run the program."""
+"""The settings of a dry run: its program, its faults, and the ranks that run the program."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from ..virtual.shortcuts.position_classes import Seating, classes, combined
 from .faults import GPU_KINDS, check_faults, draw_faults, is_shared, read_faults, spread_out, victims
 
 MAX_PROCESSES = 256
-ALL_WITH_SCRIPT = 32  # by default, a job of more ranks has light ranks
-LIGHT_PER_PROCESS = 512  # so many light ranks load a core as one rank with the script does
+ALL_WITH_SCRIPT = 32  # by default, a job of more ranks has placeholder ranks
+PLACEHOLDER_PER_PROCESS = 512  # so many placeholder ranks load a core as one rank with the script does
 SCRATCH = "adapter-output"  # in the job's folder, for what would otherwise lie among the user's checkpoints
-SETTINGS_VARIABLE = "FTHSDP_REHEARSAL"  # holds the path of the pickled ``Rehearsal``
+SETTINGS_VARIABLE = "FTHSDP_REHEARSAL"  # holds the path of the pickled ``DryRunSettings``
 
 
 @dataclass(frozen=True)
-class Rehearsal:
-    """The settings of one rehearsal. ``fthsdp run --help`` describes most of them.
+class DryRunSettings:
+    """The settings of one dry run. ``fthsdp run --help`` describes most of them.
 
     replicas:      0 for a program without fault tolerance
     real_ranks:    the ranks of each replica that run the program, ascending; the others are folded
-    nodes:         the nodes of the job, if the other ranks are light ranks instead; otherwise 0
-    has_nodes:     whether nodes start the ranks, with or without light ones
+    nodes:         the nodes of the job, if the other ranks are placeholder ranks instead; otherwise 0
+    has_nodes:     whether nodes start the ranks, with or without placeholder ones
     started_s:     the start on the monotonic clock; the ``at`` of a fault counts from it
     clock_offset_s:  by how much the launcher's monotonic clock is ahead of this host's
     on_cpu:        whether the program gets no GPUs, because the mock cannot be compiled
@@ -106,7 +106,7 @@ class Rehearsal:
         """
         return _seating(self, fan_out)
 
-    def light_ranks(self, position: int, fan_out: int) -> list[int]:
+    def placeholder_ranks(self, position: int, fan_out: int) -> list[int]:
         """Return the ranks without the program that the rank at ``position`` starts."""
         size = self.shape.ranks // self.nodes if self.nodes else self.ranks
         node = range(position - position % size, position - position % size + size)
@@ -121,16 +121,18 @@ class Rehearsal:
     @property
     def heartbeat_s(self) -> float:
         """The interval at which ranks report to their parents. At a real job's second, that would take a
-        third of the CPU time of thousands of light ranks."""
+        third of the CPU time of thousands of placeholder ranks."""
         return (
-            max(1.0, min(self.timeout_factor, self.shape.ranks // LIGHT_PER_PROCESS)) if self.nodes else 1.0
+            max(1.0, min(self.timeout_factor, self.shape.ranks // PLACEHOLDER_PER_PROCESS))
+            if self.nodes
+            else 1.0
         )
 
     @property
     def timeout_factor(self) -> float:
         """The factor by which the protocol's timeouts are stretched, so that ranks that share a core are not
         taken for stragglers."""
-        load = self.processes + (self.shape.ranks // LIGHT_PER_PROCESS if self.nodes else 0)
+        load = self.processes + (self.shape.ranks // PLACEHOLDER_PER_PROCESS if self.nodes else 0)
         return self.slowdown or max(1.0, load / len(os.sched_getaffinity(0)))
 
 
@@ -173,7 +175,7 @@ def faults_and_ranks(
     on_host: int = 1,
 ) -> tuple[tuple[AnyFault, ...], tuple[int, ...]]:
     """Return the faults of ``file`` with ``drawn`` random ones, and the fewest positions that must run the
-    program. ``nodes`` is as in ``Rehearsal``. Raises ConfigError and ScheduleError."""
+    program. ``nodes`` is as in ``DryRunSettings``. Raises ConfigError and ScheduleError."""
     if (highest := max(unfold, default=0)) >= shape.ranks_per_replica:
         raise ConfigError(f"--unfold {highest} needs --ranks above {highest}")
     kinds = [kind for kind in kinds if has_nodes or kind != "node_lost"]
@@ -191,7 +193,7 @@ def _needed(shape: JobShape, faults: Iterable[AnyFault], unfold: Iterable[int]) 
     return {0, *unfold, *hit}
 
 
-def unfolded(old: Rehearsal, groups: Iterable[Sequence[int]]) -> Rehearsal:
+def unfolded(old: DryRunSettings, groups: Iterable[Sequence[int]]) -> DryRunSettings:
     """Return the settings for another start, after the program has asked for these ``groups`` of ranks.
 
     A rank that only the seed has chosen asks for a pipeline of its own, which would double the processes. So
@@ -210,7 +212,7 @@ def unfolded(old: Rehearsal, groups: Iterable[Sequence[int]]) -> Rehearsal:
     return replace(old, real_ranks=real, unfold=tuple(sorted(asked)), faults=faults)
 
 
-def _unfolded_alone(old: Rehearsal, groups: list[Sequence[int]]) -> Rehearsal:
+def _unfolded_alone(old: DryRunSettings, groups: list[Sequence[int]]) -> DryRunSettings:
     """Unfold a job without nodes. Each of its ranks will ask for a pipeline, so all get theirs at once. If
     those are too many, the ranks that only ``folded_ranks`` has added go."""
     strides = {old.ranks // len(g) for g in groups if [*g] == [*range(g[0], old.ranks, old.ranks // len(g))]}
@@ -223,12 +225,12 @@ def _unfolded_alone(old: Rehearsal, groups: list[Sequence[int]]) -> Rehearsal:
 
 
 @lru_cache(1)
-def _seating(rehearsal: Rehearsal, fan_out: int) -> Seating:
-    if rehearsal.nodes:
-        return Seating(range(rehearsal.ranks), fan_out)
-    shape = rehearsal.shape
-    faults = rehearsal.faults
-    alone = {*rehearsal.real_ranks, *(p for fault in faults for p in victims(fault, shape).values())}
+def _seating(dry_run: DryRunSettings, fan_out: int) -> Seating:
+    if dry_run.nodes:
+        return Seating(range(dry_run.ranks), fan_out)
+    shape = dry_run.shape
+    faults = dry_run.faults
+    alone = {*dry_run.real_ranks, *(p for fault in faults for p in victims(fault, shape).values())}
     cut_off = [fault.target().positions(shape) for fault in faults if is_shared(fault)]
-    colours = [(p if p in alone else None, *(p in hit for hit in cut_off)) for p in range(rehearsal.ranks)]
-    return Seating(classes(combined(rehearsal.ranks, colours), fan_out), fan_out)
+    colours = [(p if p in alone else None, *(p in hit for hit in cut_off)) for p in range(dry_run.ranks)]
+    return Seating(classes(combined(dry_run.ranks, colours), fan_out), fan_out)

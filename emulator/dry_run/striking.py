@@ -1,4 +1,4 @@
-"""Injects faults into the ranks of a rehearsal, and logs them for ``fthsdp check``."""
+"""Injects faults into the ranks of a dry run, and logs them for ``fthsdp check``."""
 
 from __future__ import annotations
 
@@ -26,39 +26,37 @@ from ._fault_words import in_words
 from ._story import Injected
 from .faults import JOB_KINDS, RANK_KINDS, has_struck, script_steps, victims
 from .report import append_line
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 POLL_S = 0.02
 CHECKPOINT_FILE = re.compile(r"checkpoints/[^/]+/step-[^/]+/")
 
 
-class RehearsalInjector(Injector):
+class DryRunInjector(Injector):
     """Injects faults into rank ``address``. Each fault fires at one rank, and stops the rest of
     its replica."""
 
-    def __init__(self, rehearsal: Rehearsal, address: Address) -> None:
-        faults = msgspec.to_builtins(rehearsal.faults)
+    def __init__(self, dry_run: DryRunSettings, address: Address) -> None:
+        faults = msgspec.to_builtins(dry_run.faults)
         # The store may be on another host, where ``scheduler.py`` kills it.
         effects = {
             **EFFECTS,
             "store_restart": nothing_yet,
-            **dict.fromkeys(JOB_KINDS, RehearsalInjector.lose),
+            **dict.fromkeys(JOB_KINDS, DryRunInjector.lose),
             **dict.fromkeys(("all_replicas_raise", *SCHEDULER_KINDS, *DISK_KINDS), nothing_yet),
         }
-        super().__init__(faults, rehearsal.folder, lambda: address, effects, rehearsal.started_s)
-        self.rehearsal = rehearsal
+        super().__init__(faults, dry_run.folder, lambda: address, effects, dry_run.started_s)
+        self.dry_run = dry_run
         self.on_doom: Callable[[str], object] = lambda kind: None
-        self._own = [
-            victims(each, rehearsal.shape).get(address[0]) == address[1] for each in rehearsal.faults
-        ]
-        self._lacks_length = bool(rehearsal.drawn)
+        self._own = [victims(each, dry_run.shape).get(address[0]) == address[1] for each in dry_run.faults]
+        self._lacks_length = bool(dry_run.drawn)
 
     def reached(self, point: str, step: int, operation: int = 0) -> None:
         """The leaders note the script's length before they join, so no step or recovery comes before that."""
         if self._lacks_length and point not in START_POINTS:
             until = script_steps(self.folder)
             self._lacks_length = not (until or step)
-            for index, fault in enumerate(self.rehearsal.spread_faults(until) or ()):
+            for index, fault in enumerate(self.dry_run.spread_faults(until) or ()):
                 if index in self.faults:
                     self._move(index, fault.step, fault.point)
         super().reached(point, step, operation)
@@ -76,10 +74,10 @@ class RehearsalInjector(Injector):
             return False
         fault = self.faults[index]
         rank = self.address()[1]
-        words = in_words(self.rehearsal.faults[index], self.rehearsal.shape, rank, point)
+        words = in_words(self.dry_run.faults[index], self.dry_run.shape, rank, point)
         say(f"fault: {words} ({fault.kind} at {point} of step {step})")
         noted: dict[str, Any] = fault if part is None else {"kind": fault.kind, "rank": self.address()}
-        every = [{"kind": "crash", "replica": replica} for replica in range(self.rehearsal.replicas)]
+        every = [{"kind": "crash", "replica": replica} for replica in range(self.dry_run.replicas)]
         for each in every if fault.kind in (*WHOLE_JOB_KINDS, *SCHEDULER_KINDS) else [noted]:
             self.log("fault", each)
         if fault.duration is not None:
@@ -90,7 +88,7 @@ class RehearsalInjector(Injector):
         return True
 
     def log(self, kind: str, *fields: object, after_s: float = 0.0) -> None:
-        time_s = time.monotonic() + self.rehearsal.clock_offset_s + after_s
+        time_s = time.monotonic() + self.dry_run.clock_offset_s + after_s
         append_line(self.folder / FAULTS, [kind, time_s, *fields])
 
     def acted(self, fault: Written) -> None:
@@ -100,7 +98,7 @@ class RehearsalInjector(Injector):
 
     def lose(self, fault: Written) -> None:
         """Kill this rank, and unless only ranks crash, its node."""
-        if fault.kind != "all_replicas_crash" and self.rehearsal.has_nodes:
+        if fault.kind != "all_replicas_crash" and self.dry_run.has_nodes:
             with contextlib.suppress(ProcessLookupError):  # another of its ranks was faster
                 os.kill(self.parent, signal.SIGKILL)
         self.crash()
@@ -136,11 +134,11 @@ class RehearsalInjector(Injector):
         self.on_doom(kind)
 
 
-_injectors: dict[Address, RehearsalInjector] = {}
+_injectors: dict[Address, DryRunInjector] = {}
 
 
-def injector_of(rehearsal: Rehearsal, address: Address) -> RehearsalInjector:
+def injector_of(dry_run: DryRunSettings, address: Address) -> DryRunInjector:
     """Return this process's injector for the rank ``address``, and create it on first use."""
     if address not in _injectors:
-        _injectors[address] = RehearsalInjector(rehearsal, address)
+        _injectors[address] = DryRunInjector(dry_run, address)
     return _injectors[address]

@@ -1,4 +1,4 @@
-"""Writes the summary of a rehearsal, as lines and as JSON: what was real, the memory, and what went wrong."""
+"""Writes the summary of a dry run, as lines and as JSON: what was real, the memory, and what went wrong."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from .report import (
     Usage,
     rank_name,
 )
-from .settings import Rehearsal
+from .settings import DryRunSettings
 
 MAX_FINDINGS = 10
 MAX_PURPOSES = 8
@@ -45,7 +45,7 @@ SAVE_S = 30.0  # after SIGTERM, as Slurm and Kubernetes give by default
 FILE = "rehearsal.json"
 FORMAT = 1
 LAUNCHER_ERROR = re.compile(r" ERROR \[fthsdp launcher\] (.*)")
-LIGHT_MODEL = "the model at ranks without the script"
+PLACEHOLDER_MODEL = "the model at ranks without the script"
 MAIN_SUBSTITUTES = {
     "GPUs": "GPU code (there is no C++ compiler for the mock)",
     "CUDA kernels": "CUDA kernels",
@@ -63,12 +63,12 @@ MAIN_SUBSTITUTES = {
 }
 
 
-def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
+def fit(dry_run: DryRunSettings, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
     """Judge whether the program fits into its GPUs. ``trained`` says that two steps have run, so that the
     peak of memory includes the optimizer's state."""
-    found = judge(rehearsal, reports, failed, trained)
-    shared = _fullest_shared(rehearsal, reports)
-    if shared is not None and needed_bytes(rehearsal, shared) <= shared.capacity_bytes:  # else a problem
+    found = judge(dry_run, reports, failed, trained)
+    shared = _fullest_shared(dry_run, reports)
+    if shared is not None and needed_bytes(dry_run, shared) <= shared.capacity_bytes:  # else a problem
         found = found._replace(warnings=(Caveat("shared_gpu", shared.sharing), *found.warnings))
     if found.fits is None and failed and Stopped() in reports and not mock_error(reports):
         why = "a signal such as SIGTERM stopped the dry run before its end"
@@ -77,20 +77,20 @@ def fit(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool, trained: 
     return found
 
 
-def rank_counts(rehearsal: Rehearsal) -> dict[str, int]:
+def rank_counts(dry_run: DryRunSettings) -> dict[str, int]:
     """Count the ranks that ran the script, only the driver, or nothing."""
-    folding = read_folding(rehearsal.folder)
-    drivers = rehearsal.shape.replicas * len(folding.positions) if folding else rehearsal.processes
+    folding = read_folding(dry_run.folder)
+    drivers = dry_run.shape.replicas * len(folding.positions) if folding else dry_run.processes
     return {
-        "script": rehearsal.processes,
-        "driver": drivers - rehearsal.processes,
-        "nothing": rehearsal.shape.ranks - drivers,
+        "script": dry_run.processes,
+        "driver": drivers - dry_run.processes,
+        "nothing": dry_run.shape.ranks - drivers,
     }
 
 
-def ranks_line(rehearsal: Rehearsal) -> str:
+def ranks_line(dry_run: DryRunSettings) -> str:
     """Say what the job's ranks have really run."""
-    script, driver, nothing = rank_counts(rehearsal).values()
+    script, driver, nothing = rank_counts(dry_run).values()
     if not (driver or nothing):
         return f"All {script:,} ranks ran your script." if script > 1 else "One rank ran your script."
     groups = [f"{script:,} rank{'s' * (script > 1)} ran your script"]
@@ -123,15 +123,13 @@ def shards_alike(reports: Sequence[Report]) -> str:
     return ""
 
 
-def figures(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
-    """Yield the lines with the rehearsal's figures. Memory and operations count only processes that were not
+def figures(dry_run: DryRunSettings, reports: Sequence[Report]) -> Iterator[str]:
+    """Yield the lines with the dry run's figures. Memory and operations count only processes that were not
     killed."""
-    if rehearsal.folded and reports:
-        real = (
-            f"rank {', '.join(map(str, rehearsal.real_ranks))}{' of each replica' * (rehearsal.replicas > 1)}"
-        )
-        nodes = f", on {rehearsal.nodes} nodes" if rehearsal.nodes else ""
-        yield f"ranks: {rehearsal.processes} of {rehearsal.shape.ranks:,} ran your script ({real}){nodes}"
+    if dry_run.folded and reports:
+        real = f"rank {', '.join(map(str, dry_run.real_ranks))}{' of each replica' * (dry_run.replicas > 1)}"
+        nodes = f", on {dry_run.nodes} nodes" if dry_run.nodes else ""
+        yield f"ranks: {dry_run.processes} of {dry_run.shape.ranks:,} ran your script ({real}){nodes}"
     if usages := usages_in(reports):
         yield from memory_figures(reports)
         computed = sum(usage.computed for usage in usages)
@@ -174,34 +172,34 @@ def _most_reserved(usages: Sequence[Usage]) -> int:
     return max((size for usage in usages for size in usage.reserved_bytes.values()), default=0)
 
 
-def real_parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[str]:
+def real_parts(dry_run: DryRunSettings, reports: Sequence[Report]) -> list[str]:
     """Return the parts of the job that ran as they would on a cluster."""
     parts = ["the program", "its data loading", "torch's autograd and parallelism"]
-    parts += ["the launcher", "the protocol", "the store"] if rehearsal.replicas else []
-    parts += ["the nodes"] if rehearsal.has_nodes else []
+    parts += ["the launcher", "the protocol", "the store"] if dry_run.replicas else []
+    parts += ["the nodes"] if dry_run.has_nodes else []
     return parts + list(dict.fromkeys(report.part for report in reports if isinstance(report, RealPart)))
 
 
-def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substitute]:
+def substitutes(dry_run: DryRunSettings, reports: Sequence[Report]) -> list[Substitute]:
     """Return the components that were mocked, without duplicates, each with what ran in its place."""
     found = [Substitute("CUDA kernels", "computed on the CPU or skipped; their workspaces are not counted")]
-    if rehearsal.on_cpu:
+    if dry_run.on_cpu:
         found = [Substitute("GPUs", "the script ran on CPU tensors, because there is no C++ compiler")]
-    if rehearsal.folded and rehearsal.replicas:
+    if dry_run.folded and dry_run.replicas:
         instead = (
             "a placeholder of 16 numbers, all-reduced on the CPU; "
             "in collectives, a rank that ran your script stood for them"
         )
-        found.append(Substitute(LIGHT_MODEL, instead))
-    if rehearsal.folded and not rehearsal.nodes:
+        found.append(Substitute(PLACEHOLDER_MODEL, instead))
+    if dry_run.folded and not dry_run.nodes:
         found.append(Substitute("folded ranks", "taken to need the memory and time of those that ran"))
-    if (on_host := rehearsal.ranks_on_host) > 1 and not any(rank % on_host for rank in rehearsal.real_ranks):
+    if (on_host := dry_run.ranks_on_host) > 1 and not any(rank % on_host for rank in dry_run.real_ranks):
         found.append(Substitute("other GPUs of a host", "not run, so cuda:0 passed; give --unfold 1"))
-    if rehearsal.nodes:
+    if dry_run.nodes:
         found.append(Substitute("the rush to the store at a start", "placeholder ranks connected in batches"))
-    if rehearsal.replicas and rehearsal.timeout_factor != 1:
-        found.append(Substitute("timeouts", f"multiplied by {rehearsal.timeout_factor:g}"))
-    if not costs_of(model_name(rehearsal.gpus)).checked:
+    if dry_run.replicas and dry_run.timeout_factor != 1:
+        found.append(Substitute("timeouts", f"multiplied by {dry_run.timeout_factor:g}"))
+    if not costs_of(model_name(dry_run.gpus)).checked:
         found.append(
             Substitute("this GPU's speed", "no published run has checked it, so the interval is wider")
         )
@@ -210,11 +208,11 @@ def substitutes(rehearsal: Rehearsal, reports: Sequence[Report]) -> list[Substit
     return list({(each.part, each.instead): each for each in found}.values())
 
 
-def parts(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
+def parts(dry_run: DryRunSettings, reports: Sequence[Report]) -> Iterator[str]:
     """Yield the summary lines that say which components ran for real and which were mocked."""
     if reports:
-        yield f"real: {', '.join(real_parts(rehearsal, reports))}"
-        yield from (f"substituted: {each.part}: {each.instead}" for each in substitutes(rehearsal, reports))
+        yield f"real: {', '.join(real_parts(dry_run, reports))}"
+        yield from (f"substituted: {each.part}: {each.instead}" for each in substitutes(dry_run, reports))
 
 
 def untested(parts: Collection[str]) -> list[str]:
@@ -223,20 +221,20 @@ def untested(parts: Collection[str]) -> list[str]:
 
 
 def substitutes_line(
-    rehearsal: Rehearsal, reports: Sequence[Report], has_report: bool = True, more: Sequence[str] = ()
+    dry_run: DryRunSettings, reports: Sequence[Report], has_report: bool = True, more: Sequence[str] = ()
 ) -> str:
     """Return the one line that says what was not tested, with ``more`` of it. Without a report, it names
     every part."""
-    parts = dict.fromkeys(each.part for each in substitutes(rehearsal, reports))
+    parts = dict.fromkeys(each.part for each in substitutes(dry_run, reports))
     if not has_report:
         named = ", ".join(MAIN_SUBSTITUTES.get(part, part) for part in parts)
         return f"Not tested: {named}. Give --folder DIR for a report on what ran instead."
-    speed = ["speed"] if rehearsal.replicas else []
+    speed = ["speed"] if dry_run.replicas else []
     return f"Not tested: {', '.join([*untested(parts), *more, *speed])}; more in the report."
 
 
 def as_json(
-    rehearsal: Rehearsal,
+    dry_run: DryRunSettings,
     reports: Sequence[Report],
     found: Sequence[str],
     status: int,
@@ -260,13 +258,13 @@ def as_json(
     content = {
         "format": FORMAT,
         "exit_status": status,
-        "command": masked_words(rehearsal.command),
-        "gpus": rehearsal.gpus,
+        "command": masked_words(dry_run.command),
+        "gpus": dry_run.gpus,
         "answer": memory_fit.line,
         "fits": memory_fit.fits,
         "caveats": memory_fit.caveats,
         "problems": found,
-        "ranks": rank_counts(rehearsal),
+        "ranks": rank_counts(dry_run),
         "check": check,
         "load": load,
         "memory": memory,
@@ -276,22 +274,22 @@ def as_json(
             "computed": sum(usage.computed for usage in usages),
             "skipped": sum(usage.skipped for usage in usages),
         },
-        "real": real_parts(rehearsal, reports),
-        "substituted": [msgspec.structs.asdict(each) for each in substitutes(rehearsal, reports)],
+        "real": real_parts(dry_run, reports),
+        "substituted": [msgspec.structs.asdict(each) for each in substitutes(dry_run, reports)],
     }
     return msgspec.json.format(msgspec.json.encode(content)) + b"\n"
 
 
-def _fullest_shared(rehearsal: Rehearsal, reports: Sequence[Report]) -> Usage | None:
+def _fullest_shared(dry_run: DryRunSettings, reports: Sequence[Report]) -> Usage | None:
     shared = (usage for usage in usages_in(reports) if usage.sharing)
-    return max(shared, key=partial(needed_bytes, rehearsal), default=None)
+    return max(shared, key=partial(needed_bytes, dry_run), default=None)
 
 
-def _no_room_for_context(rehearsal: Rehearsal, reports: Sequence[Report]) -> Iterator[str]:
+def _no_room_for_context(dry_run: DryRunSettings, reports: Sequence[Report]) -> Iterator[str]:
     """Yield a line if the tensors fit, but leave too little memory for the CUDA context and NCCL."""
     limited = (u for u in usages_in(reports) if not (u.unlimited or u.refused_bytes or u.sharing))
-    most = max(limited, key=partial(needed_bytes, rehearsal), default=None)
-    if most and needed_bytes(rehearsal, most) > most.capacity_bytes:
+    most = max(limited, key=partial(needed_bytes, dry_run), default=None)
+    if most and needed_bytes(dry_run, most) > most.capacity_bytes:
         yield (
             f"{rank_name(most.rank)} allocates {format_bytes(most.peak_bytes)}, which leaves less than the "
             f"{format_bytes(allowance_bytes(most.communicators))} that the CUDA context and NCCL need"
@@ -307,7 +305,7 @@ def _leaves_time_to_save(fault: AnyFault) -> bool:
     return kind_of(fault) == "all_replicas_raise" or (isinstance(fault, Notice) and fault.seconds >= SAVE_S)
 
 
-def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> Iterator[str]:
+def problems(dry_run: DryRunSettings, reports: Sequence[Report], failed: bool) -> Iterator[str]:
     """Yield a line for each problem: findings, failures, and faults that never struck.
 
     Only the findings of the first rank that had any are listed, since the other ranks mostly repeat them.
@@ -325,25 +323,25 @@ def problems(rehearsal: Rehearsal, reports: Sequence[Report], failed: bool) -> I
     texts = list(dict.fromkeys(finding.text for finding in findings if finding.rank == findings[0].rank))
     yield from (f"{rank_name(findings[0].rank)}: {text}" for text in texts[:MAX_FINDINGS])
     if more := len(findings) - len(texts[:MAX_FINDINGS]):
-        yield f"and {more} more findings, {f'in {OUTPUT}' if rehearsal.replicas else 'printed above'}"
-    shared = _fullest_shared(rehearsal, reports)
-    if shared is not None and needed_bytes(rehearsal, shared) > shared.capacity_bytes:
+        yield f"and {more} more findings, {f'in {OUTPUT}' if dry_run.replicas else 'printed above'}"
+    shared = _fullest_shared(dry_run, reports)
+    if shared is not None and needed_bytes(dry_run, shared) > shared.capacity_bytes:
         yield f"the ranks that share a GPU do not fit into it: {shared.sharing}"
-    yield from _no_room_for_context(rehearsal, reports)
+    yield from _no_room_for_context(dry_run, reports)
     if failed:
         first = next((report for report in reports if isinstance(report, RankFailure)), None)
         if error := mock_error(reports):
             yield f"not tested, because of fthsdp's mock GPU and not the program: {error}"
-        elif first is not None and not rehearsal.faults:  # with faults, the launcher names the lasting error
+        elif first is not None and not dry_run.faults:  # with faults, the launcher names the lasting error
             yield f"{rank_name(first.rank)} failed: {first.text}"
-        elif (rehearsal.folder / OUTPUT).exists():
-            yield from LAUNCHER_ERROR.findall((rehearsal.folder / OUTPUT).read_text(errors="replace"))[-1:]
+        elif (dry_run.folder / OUTPUT).exists():
+            yield from LAUNCHER_ERROR.findall((dry_run.folder / OUTPUT).read_text(errors="replace"))[-1:]
         return
-    if rehearsal.faults and all(map(_leaves_time_to_save, rehearsal.faults)):
-        head = at_rest.remains(rehearsal.folder / "store").view.head
+    if dry_run.faults and all(map(_leaves_time_to_save, dry_run.faults)):
+        head = at_rest.remains(dry_run.folder / "store").view.head
         if head is not None and head.rollback is not None:
             yield f"step {head.rollback.from_step} was lost, although the replicas had time to save it"
-    excused = missed_occasions(rehearsal.folder, rehearsal.faults)
-    for index, fault in enumerate(rehearsal.faults):
-        if not has_struck(rehearsal.folder, index) and index not in excused:
+    excused = missed_occasions(dry_run.folder, dry_run.faults)
+    for index, fault in enumerate(dry_run.faults):
+        if not has_struck(dry_run.folder, index) and index not in excused:
             yield f"faults[{index}] ({kind_of(fault)}) was not injected: train longer, or move it earlier"

@@ -1,4 +1,5 @@
-"""Stands between the driver and a Trainer's model on mock GPUs, and replaces large gradients by witnesses.
+"""Stands between the driver and a Trainer's model on mock GPUs, and replaces large gradients by tracked
+elements.
 
 The Trainer collects its gradients at full size. If they are large, replicas sum one number for each
 parameter, which is derived from the step's samples. That sum becomes the parameter's gradient in the shipped
@@ -30,15 +31,16 @@ from ftruntime.train.model.bucket_groups import Group, Piece, floats_of
 from ftruntime.train.state.norms import Copies, SquareNorm
 from ftruntime.train.state.trainee import TorchTrainee
 
-from ..gpu import witnesses
+from ..gpu import tracking
 from ..gpu.machine import Machine, host_view
 from .small_shard import ELEMENTS, numbers_of_samples
 
 CHUNK_BYTES: Final = 16 << 10
 
 
-class WitnessedTrainee:
-    """A ``Trainee`` that follows witnesses while ``trainee`` changes its state, and then calls ``changed``.
+class TrackedTrainee:
+    """A ``Trainee`` that follows tracked elements while ``trainee`` changes its state, and then calls
+    ``changed``.
 
     place, groups:  the memory and the gradient buckets that the driver sees
     on_update:      called after each update, with its plan
@@ -57,7 +59,7 @@ class WitnessedTrainee:
 
     @property
     def _narrow_buckets(self) -> frozenset[int]:
-        """Those of ``trainee``, unless the driver sees only witnesses."""
+        """Those of ``trainee``, unless the driver sees only tracked elements."""
         return self._trainee._narrow_buckets if self.groups is self._trainee.groups else frozenset()
 
     def for_script(self, work: Work) -> Work:
@@ -123,12 +125,12 @@ class WitnessedTrainee:
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        with witnesses.updating(self._machine):
+        with tracking.updating(self._machine):
             yield
         self._changed()
 
 
-class WitnessedGradients(WitnessedTrainee):
+class TrackedGradients(TrackedTrainee):
     """Also replaces the gradients. ``ftar`` has the sizes of the real buckets and slots."""
 
     def __init__(
@@ -144,7 +146,7 @@ class WitnessedGradients(WitnessedTrainee):
         self.place = place
         self._ftar = ftar
         self._full_groups = _gradient_groups(trainee)
-        self.groups = list(map(_witnesses_of, self._full_groups))
+        self.groups = list(map(_tracked_elements_of, self._full_groups))
         self._count = len(self.groups)
         self._norm = SquareNorm(self.groups, OnHost(), layout)
         self._full: Work | None = None
@@ -230,13 +232,13 @@ class WitnessedGradients(WitnessedTrainee):
         for group, block, small in zip(self._full_groups, full, self._on_host(sums), strict=True):
             flat = floats_of(as_tensor(block), group)
             for (_, start, numel), value in zip(group.pieces, small.view(np.float32).tolist(), strict=False):
-                witnesses.keep(self._machine, flat[start : start + numel], value)
+                tracking.keep(self._machine, flat[start : start + numel], value)
         return [*full, *sums[self._count :]]
 
 
-def for_witnesses(trainee: TorchTrainee, ftar: Ftar) -> Ftar:
-    """Return the settings of an all-reduce that sums the witnesses of the gradients."""
-    sizes = [4 * _witnesses_of(group).elements for group in _gradient_groups(trainee)]
+def for_tracked_elements(trainee: TorchTrainee, ftar: Ftar) -> Ftar:
+    """Return the settings of an all-reduce that sums the tracked elements of the gradients."""
+    sizes = [4 * _tracked_elements_of(group).elements for group in _gradient_groups(trainee)]
     return replace(ftar, buckets=(*sizes, *ftar.buckets[len(sizes) :]), chunk_bytes=CHUNK_BYTES)
 
 
@@ -245,7 +247,7 @@ def _gradient_groups(trainee: TorchTrainee) -> list[Group]:
     return trainee.groups * (1 + more // len(trainee.groups))
 
 
-def _witnesses_of(group: Group) -> Group:
+def _tracked_elements_of(group: Group) -> Group:
     """Return a bucket with one number for each parameter of ``group``, padded for a ring to divide."""
     pieces = tuple(Piece(piece.param, at, 1) for at, piece in enumerate(group.pieces))
     return Group(ELEMENTS * (1 + len(pieces) // ELEMENTS), pieces, None)

@@ -38,7 +38,7 @@ from emulator.dry_run.report import (
     take_reports,
 )
 from emulator.dry_run.scratch.setup import keep_written, read_notes
-from emulator.dry_run.settings import Rehearsal
+from emulator.dry_run.settings import DryRunSettings
 from emulator.dry_run.user_tests import deliver_reports
 from emulator.gpu.models import model_name
 from faultinject import kind_of
@@ -91,14 +91,14 @@ def check_writable(option: str, file: Path | None) -> None:
         raise ConfigError(f"{option} {file} cannot be written: name a file in a folder that exists")
 
 
-def announce(rehearsal: Rehearsal) -> None:
+def announce(dry_run: DryRunSettings) -> None:
     """Say which job with replicas starts. A program without replicas speaks for itself."""
-    if not rehearsal.replicas:
-        click.echo(f"{PREFIX}starting your program on mock GPUs ({rehearsal.gpus})", err=True)
+    if not dry_run.replicas:
+        click.echo(f"{PREFIX}starting your program on mock GPUs ({dry_run.gpus})", err=True)
         return
-    faults = f", with {plural(len(rehearsal.faults), 'fault')} to inject" if rehearsal.faults else ""
-    size = f"{plural(rehearsal.replicas, 'replica')} x {plural(rehearsal.ranks, 'rank')}"
-    click.echo(f"Starting {size} on mock {model_name(rehearsal.gpus).upper()} GPUs{faults}", err=True)
+    faults = f", with {plural(len(dry_run.faults), 'fault')} to inject" if dry_run.faults else ""
+    size = f"{plural(dry_run.replicas, 'replica')} x {plural(dry_run.ranks, 'rank')}"
+    click.echo(f"Starting {size} on mock {model_name(dry_run.gpus).upper()} GPUs{faults}", err=True)
 
 
 def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None, keep: bool) -> int:
@@ -108,63 +108,59 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
     began_s = time.monotonic()
     status = WRONG
     checked = Checked()
-    rehearsal = launch.rehearsal
+    dry_run = launch.dry_run
     try:
         status = launch.run()
-        if rehearsal.replicas:
-            checked = check_job(launch.rehearsal, status)
+        if dry_run.replicas:
+            checked = check_job(launch.dry_run, status)
     except KeyboardInterrupt:
-        report(rehearsal.folder, Stopped())
+        report(dry_run.folder, Stopped())
         raise
     finally:  # after Ctrl-C too
-        rehearsal = launch.rehearsal
-        notes = read_notes(rehearsal.folder)
-        deliver_reports(rehearsal.command, rehearsal.folder)
-        written = keep_written(rehearsal.folder) if keep else None
-        reports = take_reports(rehearsal.folder)
-        reports += list(shared_usages(rehearsal, reports))
+        dry_run = launch.dry_run
+        notes = read_notes(dry_run.folder)
+        deliver_reports(dry_run.command, dry_run.folder)
+        written = keep_written(dry_run.folder) if keep else None
+        reports = take_reports(dry_run.folder)
+        reports += list(shared_usages(dry_run, reports))
         reports += [Substitute("uploads", f"dropped: {some([*notes.dropped])}")] if notes.dropped else []
         refusal = notes.refusal(has_failed=status != OK)
-        problems = list(summary.problems(rehearsal, reports, failed=status != OK))
-        step = step_time.predict_step(rehearsal.folder, timing, keep)
+        problems = list(summary.problems(dry_run, reports, failed=status != OK))
+        step = step_time.predict_step(dry_run.folder, timing, keep)
         is_disturbed = step is None and any(usage.disturbed_steps for usage in usages_in(reports))
         trained = step is not None or (is_disturbed and any(usage.steps > 1 for usage in usages_in(reports)))
-        fit = summary.fit(rehearsal, reports, failed=status != OK, trained=trained)
+        fit = summary.fit(dry_run, reports, failed=status != OK, trained=trained)
         problems += [fit.problem] if fit.problem else []
         if has_idle_optimizer(reports) and not (status or refusal or problems or checked.problems):
             refusal = IDLE
         problems[:0] = [f"the script was not tested: {refusal}"] if refusal else []
-        is_cut_short = step is None and status != OK and (rehearsal.replicas or Stopped() in reports)
+        is_cut_short = step is None and status != OK and (dry_run.replicas or Stopped() in reports)
         answer = [] if is_cut_short else [step_time.headline(step, is_disturbed)]
-        details = [*summary.figures(rehearsal, reports), *(step_time.details(step, timing) if step else ())]
-        if rehearsal.replicas and (step is None or step.mostly_guessed):
+        details = [*summary.figures(dry_run, reports), *(step_time.details(step, timing) if step else ())]
+        if dry_run.replicas and (step is None or step.mostly_guessed):
             answer, details = [], [*answer, *details]
-        if (
-            fit.host is not None
-            and fit.subject != "host memory"
-            and not (rehearsal.replicas and fit.host.fits)
-        ):
+        if fit.host is not None and fit.subject != "host memory" and not (dry_run.replicas and fit.host.fits):
             answer.append(f"host memory: {fit.host.verdict}")
         answer += [*summary.shard_lines(reports), *notes.lines]
         answer += [f"The script's files are in {_short(written)}"] if written else []
-        if load := measured_load(rehearsal):
+        if load := measured_load(dry_run):
             problems += load.problems()
             details += [load.headline(), *load.lines()]
         result = Result(
             _outcome(status, reports, refusal, [*problems, *checked.problems]), time.monotonic() - began_s
         )
-        if rehearsal.replicas and any(rehearsal.folder.iterdir()):
+        if dry_run.replicas and any(dry_run.folder.iterdir()):
             passed = status == OK and not (problems or checked.problems)
-            write_planning(rehearsal, reports, fit, step, checked.result if passed else None)
-            if rehearsal.folded and checked.result and (sizes := summary.largest_sizes(reports)):
-                settings = shlex.quote(str(write_emulation(rehearsal, sizes)))
+            write_planning(dry_run, reports, fit, step, checked.result if passed else None)
+            if dry_run.folded and checked.result and (sizes := summary.largest_sizes(reports)):
+                settings = shlex.quote(str(write_emulation(dry_run, sizes)))
                 details.append(f"to see what these faults cost in time: fthsdp emulate --config {settings}")
             answer += summary.memory_figures(reports) if fit.fits is False else ()
             if status != OK:
-                _show_last_errors(rehearsal.folder)
+                _show_last_errors(dry_run.folder)
             if checked.result or status != OK:  # or else the check was refused or interrupted
                 conclude(
-                    rehearsal,
+                    dry_run,
                     reports,
                     checked,
                     result,
@@ -175,7 +171,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
                 )
         elif reports or refusal:
             lines = [*problems, "; ".join([f"{fit.subject}: {fit.verdict}", *fit.doubts]), *answer, *details]
-            _conclude_program(rehearsal, reports, result, lines, keep)
+            _conclude_program(dry_run, reports, result, lines, keep)
         else:
             for line in problems:
                 click.echo(f"{PREFIX}{one_line(line)}", err=True)
@@ -183,10 +179,8 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         status = NOT_TESTED
     problems += [*checked.problems, *checked.violations]
     status = status or (WRONG if problems else OK)
-    for file in filter(None, (json_file, rehearsal.folder / summary.FILE if keep else None)):
-        file.write_bytes(
-            summary.as_json(rehearsal, reports, problems, status, step, fit, checked.result, load)
-        )
+    for file in filter(None, (json_file, dry_run.folder / summary.FILE if keep else None)):
+        file.write_bytes(summary.as_json(dry_run, reports, problems, status, step, fit, checked.result, load))
     return status
 
 
@@ -198,33 +192,33 @@ def _outcome(status: int, reports: Sequence[Report], refusal: str, problems: Seq
     return "FAILED" if status or problems else "PASSED"
 
 
-def check_job(rehearsal: Rehearsal, status: int) -> Checked:
+def check_job(dry_run: DryRunSettings, status: int) -> Checked:
     """Check a job that has ended well, or has stalled after its first step, and begin its ``REPORT``."""
-    folder = rehearsal.folder
+    folder = dry_run.folder
     reports = read_reports(folder)
     has_stalled = any(isinstance(report, Stall) for report in reports)
     (folder / REPORT).unlink(missing_ok=True)
     if status != OK and not (has_stalled and (folder / PROGRESS).exists()):
         return Checked()
-    if rehearsal.command and summary.largest_sizes(reports) is None:  # a launcher has no command
+    if dry_run.command and summary.largest_sizes(reports) is None:  # a launcher has no command
         raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")
     click.echo("Checking the event logs", err=True)
     recogniser = Recogniser()
     verdict = judge(folder, recogniser.watch)
-    if rehearsal.folded:
+    if dry_run.folded:
         verdict.caveats.append(
             "placeholder ranks have no data loader, so only the indices of their samples were checked"
         )
-    verdict.caveats.extend(_missed(rehearsal))
-    result = verdict.as_json() | reach_of(rehearsal, recogniser)
-    _name_witnesses(result, reports)
+    verdict.caveats.extend(_missed(dry_run))
+    result = verdict.as_json() | reach_of(dry_run, recogniser)
+    _name_tracked_elements(result, reports)
     with (folder / REPORT).open("w") as file, contextlib.redirect_stdout(file):
         verdict.show(result["guarantees"])
     problems = [f"the check has failed: {line}" for line in verdict.result.failures]
-    if rehearsal.command and (rounds := verdict.result.evidence.unjudged_rounds):
+    if dry_run.command and (rounds := verdict.result.evidence.unjudged_rounds):
         # All ranks ran on this host, which has not failed, so what their journals lack has not happened.
         problems.append(f"the check has failed: a rank has not logged its part in {rounds_text(rounds)}")
-    for replica in sorted(_must_return(rehearsal).intersection(verdict.result.evidence.unreturned)):
+    for replica in sorted(_must_return(dry_run).intersection(verdict.result.evidence.unreturned)):
         problems.append(
             f"replica {replica} never trained again; if the job ended first, move the fault earlier"
         )
@@ -235,23 +229,23 @@ def check_job(rehearsal: Rehearsal, status: int) -> Checked:
     return Checked(result, problems, firsts, [] if firsts else gradient_lines(evidence), [untested])
 
 
-def _must_return(rehearsal: Rehearsal) -> set[int]:
+def _must_return(dry_run: DryRunSettings) -> set[int]:
     """Return the replicas that must train again. A save may outlast the last step, and so may its faults."""
     at_saves = (
         fault
-        for index, fault in enumerate(rehearsal.faults)
-        if fault.point in SAVE_POINTS and has_struck(rehearsal.folder, index)
+        for index, fault in enumerate(dry_run.faults)
+        if fault.point in SAVE_POINTS and has_struck(dry_run.folder, index)
     )
-    return rehearsal.targets.difference(*(victims(fault, rehearsal.shape) for fault in at_saves))
+    return dry_run.targets.difference(*(victims(fault, dry_run.shape) for fault in at_saves))
 
 
-def _missed(rehearsal: Rehearsal) -> Iterator[str]:
-    for index in missed_occasions(rehearsal.folder, rehearsal.faults):
-        fault = rehearsal.faults[index]
+def _missed(dry_run: DryRunSettings) -> Iterator[str]:
+    for index in missed_occasions(dry_run.folder, dry_run.faults):
+        fault = dry_run.faults[index]
         yield f"faults[{index}] ({kind_of(fault)}) was not injected: its target never reached {fault.point}"
 
 
-def _name_witnesses(result: dict[str, Any], reports: Sequence[Report]) -> None:
+def _name_tracked_elements(result: dict[str, Any], reports: Sequence[Report]) -> None:
     if names := sorted({report.tensor for report in reports if isinstance(report, Unexamined)}):
         why = (
             f"the mock cannot follow how training changes {some(names)}: raise --compute-mib, or try a "
@@ -272,7 +266,7 @@ def _show_last_errors(folder: Path) -> None:
 
 
 def conclude(
-    rehearsal: Rehearsal,
+    dry_run: DryRunSettings,
     reports: Sequence[Report],
     checked: Checked,
     result: Result,
@@ -284,8 +278,8 @@ def conclude(
 ) -> None:
     """End the story of a job with replicas: its chart, the guarantees, what was real, and the ``result``.
     The ``REPORT`` repeats that with the faults, and adds the ``details``."""
-    folder = rehearsal.folder
-    chart = _story.chart(folder, rehearsal.replicas)
+    folder = dry_run.folder
+    chart = _story.chart(folder, dry_run.replicas)
     verdicts = checked.result["guarantees"] if checked.result else {}
     rows = [(name, each["verdict"], each["checked_on"]) for name, each in verdicts.items()]
     notes = [f"problem: {line}" for line in (*problems, *checked.problems, *checked.violations)]
@@ -295,10 +289,10 @@ def conclude(
         notes.append(f"{fit.subject}: {fit.line}")
     if fit.host is not None and fit.host.fits:
         rows.append(("host memory", "fits", fit.host.need))
-    notes += [*(_missed(rehearsal) if checked.result else ()), *answer]
+    notes += [*(_missed(dry_run) if checked.result else ()), *answer]
     if reports:
-        notes += [summary.ranks_line(rehearsal), *checked.gradients]
-        notes.append(summary.substitutes_line(rehearsal, reports, more=checked.untested))
+        notes += [summary.ranks_line(dry_run), *checked.gradients]
+        notes.append(summary.substitutes_line(dry_run, reports, more=checked.untested))
     notes = [one_line(line) for line in notes]
 
     file = folder / REPORT
@@ -308,7 +302,7 @@ def conclude(
         chart,
         _table(rows, sys.maxsize),
         [*notes, *(unmet_line(checked.result.get("situations", {})) if checked.result else ())],
-        ["Details:", *map(one_line, (*details, *summary.parts(rehearsal, reports)))],
+        ["Details:", *map(one_line, (*details, *summary.parts(dry_run, reports)))],
         ["The check of the event logs alone:", file.read_text()] if checked.result else [],
     )
     file.write_text("\n\n".join("\n".join(part) for part in parts if part).rstrip() + "\n")
@@ -322,15 +316,15 @@ def conclude(
 
 
 def _conclude_program(
-    rehearsal: Rehearsal, reports: Sequence[Report], result: Result, lines: Sequence[str], keep: bool
+    dry_run: DryRunSettings, reports: Sequence[Report], result: Result, lines: Sequence[str], keep: bool
 ) -> None:
     """Print the verdict on a program without replicas. With ``keep``, write the ``REPORT`` too."""
-    file = rehearsal.folder / REPORT
+    file = dry_run.folder / REPORT
     is_clean = result.outcome == "PASSED" and not any(usage.sharing for usage in usages_in(reports))
     first = f"{result}: no mistake was found" if is_clean else str(result)
-    last = summary.substitutes_line(rehearsal, reports, has_report=keep)
+    last = summary.substitutes_line(dry_run, reports, has_report=keep)
     if keep:
-        every = (first, *lines, *summary.parts(rehearsal, reports))
+        every = (first, *lines, *summary.parts(dry_run, reports))
         file.write_text("".join(f"{one_line(line)}\n" for line in every))
         first += f". Report: {_short(file)}"
     for line in (first, *lines, last):

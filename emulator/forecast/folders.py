@@ -29,7 +29,7 @@ from .sizes import OPTIMIZER_BYTES, gpu_bytes, ranks_on_host, usual_host_bytes
 LEAST_FAILURES = 3  # Fewer failures of a real run say too little about their rate.
 LEAST_STEPS = 1000  # A script that ends sooner was shortened for its dry run.
 MOST_DAYS = 365  # A script that ends later is stopped in another way.
-REHEARSE = "fthsdp run --replicas 2 --folder FOLDER"
+DRY_RUN = "fthsdp run --replicas 2 --folder FOLDER"
 
 
 class Figure(NamedTuple):
@@ -52,11 +52,11 @@ class Folder(NamedTuple):
 
 
 def open_folder(path: Path) -> Folder:
-    """Read the configuration in a folder. Raises ConfigError if it is no usable rehearsal or run."""
+    """Read the configuration in a folder. Raises ConfigError if it is no usable dry run or run."""
     try:
         planning = read_planning(path)
         if planning is not None and planning.problem:
-            raise ConfigError(f"the dry run in {path} {planning.problem}; make it pass, with {REHEARSE}")
+            raise ConfigError(f"the dry run in {path} {planning.problem}; make it pass, with {DRY_RUN}")
         config = read_config(path)
         checkpoint_bytes = 0 if planning else _checkpoint_bytes(path)
     except (FileNotFoundError, NotADirectoryError):
@@ -65,7 +65,7 @@ def open_folder(path: Path) -> Folder:
     except (OSError, msgspec.MsgspecError, RecursionError) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
     if planning is None and (config.initial_digest.startswith("miniature") or (path / PROGRESS).exists()):
-        raise ConfigError(f"the dry run in {path} has no {FILE}; repeat it, with {REHEARSE}")
+        raise ConfigError(f"the dry run in {path} has no {FILE}; repeat it, with {DRY_RUN}")
     return Folder(path, config, planning, checkpoint_bytes)
 
 
@@ -78,7 +78,7 @@ def _checkpoint_bytes(path: Path) -> int:
 def figures_of(folders: list[Folder], typed: Mapping[str, Any]) -> Figures:
     """Return the values for job-file keys that ``folders`` supply, given the user's ``typed`` values.
 
-    A real run's times win over a rehearsal's. Raises ConfigError.
+    A real run's times win over a dry run's. Raises ConfigError.
     """
     if not folders:
         return {}
@@ -87,7 +87,7 @@ def figures_of(folders: list[Folder], typed: Mapping[str, Any]) -> Figures:
     for folder in folders:
         figures |= _settings(folder, replicas)
         if folder.planning is not None:
-            figures |= _rehearsed(folder, folder.planning, ranks)
+            figures |= _of_dry_run(folder, folder.planning, ranks)
         else:
             figures = _model_size(folder) | figures
             figures |= _measured(folder, replicas, ranks, typed)
@@ -271,11 +271,11 @@ def _script(planning: Planning, source: Source) -> Figures:
     return figures
 
 
-def _rehearsed(folder: Folder, planning: Planning, ranks: int) -> Figures:
+def _of_dry_run(folder: Folder, planning: Planning, ranks: int) -> Figures:
     """Return job-file values from a mock-GPU run. Activation memory is taken to be the peak memory minus the
     state and the gradients. That is too much if the reduced gradients have set the peak."""
-    rehearsed_ranks = folder.config.ranks_per_replica
-    other_size = "" if ranks == rehearsed_ranks else f", with replicas of {rehearsed_ranks:,} GPUs"
+    dry_run_ranks = folder.config.ranks_per_replica
+    other_size = "" if ranks == dry_run_ranks else f", with replicas of {dry_run_ranks:,} GPUs"
     predicted = Source("predicted", f"mock GPUs in {folder.path}{other_size}")
     activations = max(0, planning.peak_bytes - planning.state_bytes - planning.gradient_bytes)
     figures = _model_size(folder) | _script(planning, _source(folder))

@@ -69,7 +69,7 @@ _FROM_ZERO = (
 
 
 def read_job(path: Path, folders: Sequence[Path] = (), settings: Sequence[str] = ()) -> PlannedJob:
-    """Return the job of a job file, or of the folder of a rehearsal or a run. Raises ConfigError.
+    """Return the job of a job file, or of the folder of a dry run or a run. Raises ConfigError.
 
     folders:   more folders; they supply the figures that are not typed
     settings:  texts such as "model.step=20s", which win over the file

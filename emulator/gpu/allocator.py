@@ -59,8 +59,8 @@ class Block(msgspec.Struct, eq=False, gc=False):
     constant:    the value that comparisons assume for every element, if the block holds no data
     invented:    it holds placeholders from a skipped operation, so bad values are not the program's fault
     dtype:       that of its first kernel
-    spans:       cover it in order, if it has witnesses (``witnesses.py``)
-    missed_writes: the skipped writes that neither its values nor its witnesses reflect
+    spans:       cover it in order, if it has tracked elements (``tracking.py``)
+    missed_writes: the skipped writes that neither its values nor its tracked elements reflect
     """
 
     address: int

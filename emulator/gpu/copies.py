@@ -7,7 +7,7 @@ from functools import lru_cache, partial
 from torch import Tensor
 from torch._C import DisableTorchFunction
 
-from . import placeholders, refusals, witnesses, workloads
+from . import placeholders, refusals, tracking, workloads
 from .layouts import Layout, layout_of
 from .machine import INDEX_TYPES, Access, Machine, Use, host_view, key_guard, shared_view
 from .streams import Action, Stream
@@ -41,8 +41,8 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
         machine.enqueue("copy_", stream, accesses, work)
         if action := _action(machine, into, out_of):
             machine.submit(stream, action)
-        if machine.has_witnesses and not (into.has_values and out_of.has_values):
-            for action in witnesses.follow_copy(machine, into, out_of):
+        if machine.tracks_elements and not (into.has_values and out_of.has_values):
+            for action in tracking.follow_copy(machine, into, out_of):
                 machine.submit(stream, action)
         if other != stream:
             _order(machine, stream, other)

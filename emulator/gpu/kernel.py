@@ -25,7 +25,7 @@ from torch import Tensor
 from torch._C import DisableTorchFunction
 from torch.utils.flop_counter import flop_registry
 
-from . import placeholders, refusals, witnesses, workloads
+from . import placeholders, refusals, tracking, workloads
 from .calls import Call, leaves, map_tensors, signature
 from .cpu_kernels import cpu_kernel, meta_kernel
 from .layouts import Layout, layout_of
@@ -210,13 +210,13 @@ class Kernel:
             _mark_exact(accesses[0])
         if actions:
             machine.submit(stream, partial(_run_all, actions) if len(actions) > 1 else actions[0])
-        if machine.has_witnesses and not computable and witnesses.is_wanted(machine, accesses):
+        if machine.tracks_elements and not computable and tracking.is_wanted(machine, accesses):
             for action in self._follow(call, _written(accesses)):
                 machine.submit(stream, action)
         return result
 
     def _follow(self, call: Call, targets: list[Tensor]) -> Iterator[Action]:
-        """Yield the actions that compute the witnesses of a skipped call, and its small results."""
+        """Yield the actions that compute the tracked elements of a skipped call, and its small results."""
         machine = self._machine
         if self._cpu is None or self._random or not (self._pointwise or self._name in ELEMENTWISE):
             for target in targets if self._written else ():
@@ -227,11 +227,11 @@ class Kernel:
                 args = tuple(arg[at : at + 1] if type(arg) is list else arg for arg in call.args)
                 _, own = self._tensors(dict(zip(self._names, args, strict=False)))
                 own = [tensor for tensor in own if tensor.shape == param.shape]
-                yield from witnesses.follow(machine, self._cpu, Call(args, call.kwargs), own, False)
+                yield from tracking.follow(machine, self._cpu, Call(args, call.kwargs), own, False)
         elif targets:
             read = {arg.data_ptr() for arg in call.args if isinstance(arg, Tensor)}
             overwrites = self._name in FILLS or targets[0].data_ptr() not in read
-            yield from witnesses.follow(machine, self._cpu, call, targets, overwrites)
+            yield from tracking.follow(machine, self._cpu, call, targets, overwrites)
 
     def _index_checks(self, call: Call) -> Iterator[Action]:
         """Yield a range check for each argument that holds indices, unless those are placeholders."""
@@ -417,9 +417,7 @@ class Kernel:
         access = self._machine.access(tensor)
         if access.has_values:
             return host_view(tensor)
-        return (
-            witnesses.uniform(self._machine, access) if access.has_witness else placeholders.uniform(access)
-        )
+        return tracking.uniform(self._machine, access) if access.is_tracked else placeholders.uniform(access)
 
     def _stand_in(self, tensor: Tensor) -> Tensor:
         """Return a CPU tensor to use for a mock GPU input. A linear algebra operator may need full rank, so

@@ -96,7 +96,7 @@ class Access(msgspec.Struct, gc=False):
         return bool(block.spans) and block.stores(self.address, self.layout.span_bytes)
 
     @property
-    def has_witness(self) -> bool:
+    def is_tracked(self) -> bool:
         return self.block is not None and bool(self.block.spans)
 
     @property
@@ -139,8 +139,8 @@ class Machine:
     world_rank:  this process's rank in the default process group
     in_flight:   the asynchronous collectives of each group
     fault:       if set, it is called before each kernel, to raise an error or to hang
-    has_witnesses: whether large tensors have witnesses (``witnesses.py``)
-    new_blocks:  during an update, the blocks that have got their first witness in it; otherwise None
+    tracks_elements: whether large tensors have tracked elements (``tracking.py``)
+    new_blocks:  during an update, the blocks that have got their first tracked element in it; otherwise None
     caller:      that of the outermost operator that holds the lock
     on_skip:     called with the name of each kernel whose results are placeholders
     on_substitute: called once for each part of the program that is not run as on a GPU; its arguments
@@ -188,7 +188,7 @@ class Machine:
         self.in_flight = WeakSet[InFlight]()
         self.fault: Action | None = None
         self.caller: Caller | None = None
-        self.has_witnesses = False
+        self.tracks_elements = False
         self.new_blocks: set[Block] | None = None
         self.expert_skew = EXPERT_SKEW
         self.before_allocation: Action = lambda: None
@@ -415,8 +415,8 @@ class Machine:
                     is_invented = True
                 if writes := access.writes:
                     written.append(block)
-                    if self.has_witnesses and not access.has_values:
-                        block.missed_writes += 1  # ``witnesses.follow`` takes that back
+                    if self.tracks_elements and not access.has_values:
+                        block.missed_writes += 1  # ``tracking.follow`` takes that back
                 region = access.address, access.layout, writes
                 if self._checks_races and block.history.add(operation, region):
                     for race in block.history.races(operation, region, streams):

@@ -361,7 +361,7 @@ class MockGroup(_Group):  # type: ignore[misc]
         return not real_ranks([self.exchange.ranks[member]])
 
     def _unfold(self, what: str, root: int) -> None:
-        """Have the rehearsal start again with a process for ``root``, or else raise Unsupported."""
+        """Have the dry run start again with a process for ``root``, or else raise Unsupported."""
         rank = self.exchange.ranks[root]
         self._machine.on_folded_peer([rank])
         raise Unsupported(f"{what} from the folded rank {rank}", f"add --unfold {rank}")

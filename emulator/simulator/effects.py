@@ -180,7 +180,7 @@ class Effects:
             disk.lose_cache(host)
         self._cluster.kill(self._on(hosts))
         if self._cluster.head in hosts:  # it also serves the files
-            present = [save for save in self._judge.witness.saves if save.exists]
+            present = [save for save in self._judge.observer.saves if save.exists]
             disk.lose_journal()
             for save in present:
                 save.counts &= save.exists and not save.awaits_seal
@@ -214,7 +214,7 @@ class Effects:
             self._faults.charge(costs.LOST_HOST, [ranks[0].replica], away_s, ranks, fault.duration)
         else:
             self._is_stuck(costs.FREEZE, ranks, fault.duration)
-        is_at_end = self._judge.witness.newest.step >= self._launch.until or self._judge.may_end_early
+        is_at_end = self._judge.observer.newest.step >= self._launch.until or self._judge.may_end_early
         self._account.may_fail_job |= (
             is_at_end and fault.duration > costs.GIVE_UP_S
         )  # it is idle after its loop
@@ -248,7 +248,7 @@ class Effects:
         self._raise(fault, "every replica fails")
 
     def step_always_fails(self, fault: job.StepAlwaysFails) -> None:
-        self.failing_step = min(self.failing_step, self._judge.witness.newest.step + 1)
+        self.failing_step = min(self.failing_step, self._judge.observer.newest.step + 1)
         self._always_fails()
 
     def loader_stuck(self, fault: transfer.LoaderStuck, *traits: WaitTrait) -> None:
@@ -394,7 +394,7 @@ class Effects:
             self._faults.charge(costs.ERROR, set(self._all) - self._faults.holders(), fault.duration)
 
     def store_restart(self, fault: Fault) -> None:
-        if any(save.step >= self._launch.until for save in self._judge.witness.saves):
+        if any(save.step >= self._launch.until for save in self._judge.observer.saves):
             self._faults.charge(costs.UNHEARD_EXIT)
         frozen = (one.over_s for one in self._account.charges if one.cost is costs.LAUNCHER_OUTAGE)
         self._faults.charge(costs.STORE_OUTAGE, (), max([kernel.now, *frozen]) - kernel.now)
@@ -414,7 +414,7 @@ class Effects:
         _for_a_while(disk.hazards, wait, fault.duration)
 
     def store_empty(self, fault: store.StoreEmpty) -> None:
-        if self._judge.witness.newest.step and self._cluster.living("store"):
+        if self._judge.observer.newest.step and self._cluster.living("store"):
             self.store_restart(fault)
             disk.put(log_of(self._cluster.folder), None)
             self._judge.may_lack_logs = True
@@ -476,7 +476,7 @@ class Effects:
 
         def spoilt(end: Socket, data: bytes) -> bytes:
             if end.peer is not None and end.peer.process.name.startswith(f"rank {fault.rank[0]}/"):
-                for weights in self._judge.witness.known_weights():
+                for weights in self._judge.observer.known_weights():
                     if b"RangeData" in data and (at := data.find(weights[:4])) >= 0 and any(weights[:4]):
                         wires.spoils = [other for other in wires.spoils if other is not spoilt]
                         return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
@@ -501,7 +501,7 @@ class Effects:
         _for_a_while(disk.hazards, hazard, lasts_s)
 
     def _refuse(self, code: int, path: str) -> None:
-        self._judge.witness.refused_s = kernel.now
+        self._judge.observer.refused_s = kernel.now
         raise failure(code, path)
 
     def disk_full(self, fault: transfer.DiskFull) -> None:
@@ -540,7 +540,7 @@ class Effects:
 
     def checkpoint_damaged(self, fault: transfer.CheckpointDamaged) -> None:
         """Damage the newest checkpoint. The operator tells the job to forget it if a rank asks for that."""
-        saves = self._judge.witness.saves
+        saves = self._judge.observer.saves
         for newest in [save for save in saves if save.counts and save.exists][-1:]:
             files = [found for found in disk.walk(newest.files) if found[0].endswith((".shard", ".distcp"))]
             path, file = files[fault.position % len(files)]
@@ -548,7 +548,7 @@ class Effects:
             whole = newest.backup.setdefault(path, file).content  # an earlier fault may have damaged it
             torn = whole[:8] + bytes(byte ^ 1 for byte in whole[8:])
             disk.put(path, {"torn": File(bytes(torn)), "truncated": File(), "missing": None}[fault.damage])
-            self._judge.witness.damaged(newest)
+            self._judge.observer.damaged(newest)
             if path.endswith(".distcp"):  # nothing says how many raw shards there should be
                 self._judge.check_listing(newest, "DAMAGED")
             self._judge.damaged.append(newest)
@@ -567,7 +567,7 @@ class Effects:
         self._cluster.command("status", self._cluster.folder)
 
     def foreign_files(self, fault: job.ForeignFiles) -> None:
-        for save in self._judge.witness.saves[-1:]:
+        for save in self._judge.observer.saves[-1:]:
             if save.exists:
                 for path in (f"{save.path}/export.pt", f"{save.path}.backup"):
                     disk.put(path, File(b"a user's"))

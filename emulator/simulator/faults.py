@@ -12,7 +12,7 @@ from .account import Charge
 from .cluster import TORCHRUN_GRACE_S, Cluster, Rank
 from .costs import Cost, Loss
 from .history import History
-from .observer import Witness
+from .observer import Observer
 from .system.kernel import kernel
 
 START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one host and on several
@@ -21,11 +21,11 @@ START_S: Final = 0.1, 1.0  # between the starts of a replica's ranks, on one hos
 class Faults:
     """Charges faults, and counts each replica's ``failures`` that the job has not got past."""
 
-    def __init__(self, history: History, cluster: Cluster, witness: Witness) -> None:
+    def __init__(self, history: History, cluster: Cluster, observer: Observer) -> None:
         self._history = history
         self._cluster = cluster
-        self._witness = witness
-        self._account = witness.account
+        self._observer = observer
+        self._account = observer.account
         self.submitted()
 
     def submitted(self) -> None:
@@ -86,10 +86,10 @@ class Faults:
 
     def holders(self) -> set[int]:
         """Return the replicas that train on the newest state, and that no fault has hit."""
-        witness = self._witness
+        observer = self._observer
         spared = (rank for rank in self._cluster.living_ranks() if not self.may_fail(rank))
-        trained = (rank for rank in spared if rank.has_trained and rank.step_at_s >= witness.rolled_back_s)
-        return {rank.replica for rank in trained if rank.step >= witness.newest.step - 1}
+        trained = (rank for rank in spared if rank.has_trained and rank.step_at_s >= observer.rolled_back_s)
+        return {rank.replica for rank in trained if rank.step >= observer.newest.step - 1}
 
     def may_fail(self, rank: Rank) -> bool:
         return self._account.may_fail(rank.replica, rank.started_s)

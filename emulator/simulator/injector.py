@@ -47,7 +47,7 @@ class Injector:
             is_hit = target.replica in (None, rank.replica)
             if target.name == "rank":
                 is_hit = target.value == (rank.replica, rank.position)
-            if is_hit and self._judge.witness.newest.step >= (fault.step or 0):
+            if is_hit and self._judge.observer.newest.step >= (fault.step or 0):
                 self._awaited[point].remove(index)
                 self._begin(index)
         halt_if_ended()

@@ -16,7 +16,7 @@ from .account import Account
 from .cluster import CHECKPOINTS, LATE_NODES_S, Cluster, Rank
 from .faults import Faults
 from .history import Finding, History, Launch
-from .observer import Save, State, Witness
+from .observer import Observer, Save, State
 from .store_log import heads_in, log_of
 from .system import processes
 from .system.console import console, output_of
@@ -55,7 +55,7 @@ class Judge:
     unexamined:     why its journals cannot be checked, or ""
     """
 
-    witness: Witness
+    observer: Observer
     account: Account
     faults: Faults
     _timekeeper: Timekeeper
@@ -80,7 +80,7 @@ class Judge:
         self._sizes: set[tuple[int, int]] = set()
         self._heads: dict[str, Head] = {}  # by folder
         self._goodputs: dict[str, Goodput] = {}
-        self._witnesses: dict[int, Witness] = {}
+        self._observers: dict[int, Observer] = {}
         self._exports: dict[Rank, State] = {}
         self._mains: list[Rank] = []
         self._submitted_s = self._replaced_s = self._exported_s = 0.0
@@ -139,7 +139,7 @@ class Judge:
             missing = {one for replica in earlier.keys() - dealt.keys() for one in earlier[replica]}
             self.account.has_taken_over |= any(missing & {*ranges} for ranges in dealt.values())
         if head.rollback is not None and head.rollback != before.rollback:
-            self.witness.rollback_stored(head.rollback.to_step, head.sent_back)
+            self.observer.rollback_stored(head.rollback.to_step, head.sent_back)
             if goodput := self._goodputs.get(self.cluster.folder):
                 goodput.rolled_back(head.rollback.to_step)
         if head.end.contributors and before.end.round < head.end.round == head.round - 1:
@@ -162,7 +162,7 @@ class Judge:
         disk_s = sum(one.disk_s for one in kernel.processes.values() if one.name == "store")
         self._timekeeper.committed(kernel.now, step, trainers, expected - finished, disk_s - self._disk_s)
         self._disk_s = disk_s
-        if not self.account.charges and step > self.witness.highest_step:
+        if not self.account.charges and step > self.observer.highest_step:
             self.faults.failures.clear()
         self.steps += 1
         self.calm_steps += 1
@@ -187,13 +187,13 @@ class Judge:
 
     def begin_launch(self, launch: Launch) -> None:
         """Turn to the experiment of ``launch``, and forget what only the last launch had to do."""
-        if launch.experiment not in self._witnesses:
-            self._witnesses[launch.experiment] = Witness(
+        if launch.experiment not in self._observers:
+            self._observers[launch.experiment] = Observer(
                 self.history, launch.experiment, Account(self.history), self.report
             )
-        self.witness = self._witnesses[launch.experiment]
-        self.account = self.witness.account
-        self.faults = Faults(self.history, self.cluster, self.witness)
+        self.observer = self._observers[launch.experiment]
+        self.account = self.observer.account
+        self.faults = Faults(self.history, self.cluster, self.observer)
         self._timekeeper = Timekeeper(self.history, self.account, self._report_time)
         self._exports, self._mains = {}, []
         self.must_stop_at = math.inf
@@ -204,9 +204,9 @@ class Judge:
 
     def _renamed(self, path: str, ranks: int) -> None:
         # A start also gives the seal of another experiment its final name.
-        others = (witness for witness in self._witnesses.values() if witness is not self.witness)
-        if not any(path.startswith(f"{save.path}/") for witness in others for save in witness.saves):
-            self.witness.renamed(path, ranks)
+        others = (observer for observer in self._observers.values() if observer is not self.observer)
+        if not any(path.startswith(f"{save.path}/") for observer in others for save in observer.saves):
+            self.observer.renamed(path, ranks)
 
     def submitted(self) -> None:
         launch = self.cluster.launch
@@ -231,7 +231,7 @@ class Judge:
     def _continue_if_stopped(self) -> None:
         """A launch or ``tell go-back`` continues a job that has stopped."""
         if (
-            self.witness.highest_step + 1 >= self.must_stop_at
+            self.observer.highest_step + 1 >= self.must_stop_at
         ):  # the last commit may not have reached a script
             self.must_stop_at = math.inf
 
@@ -241,7 +241,7 @@ class Judge:
             earlier.is_replaced |= (
                 earlier.position == rank.position and earlier is not rank and self.faults.may_fail(earlier)
             )
-        self.witness.started(rank)
+        self.observer.started(rank)
         rank.process.on_exit.append(partial(self._exited, rank))
 
     def _exited(self, rank: Rank) -> None:
@@ -253,7 +253,7 @@ class Judge:
         is_unsaved = rank in self._exports and account.unsaveable_s > account.last_save_s()
         if not rank.process.status:  # a bare driver exits with 0 also if its last save has failed
             if is_unsaved and self.history.script == "driver":
-                account.is_state_lost |= self.witness.saved_step < self._exports[rank].step
+                account.is_state_lost |= self.observer.saved_step < self._exports[rank].step
             return
         account.is_state_lost |= is_unsaved
         # The ranks of an ended job or a new run do not wait for an operator to give up a damaged checkpoint.
@@ -291,7 +291,7 @@ class Judge:
         """Whether ``tell go-back`` has overtaken a rank that was to resize the job from a later step."""
         is_resized = len(self._sizes) > 1
         is_starting = rank.process.status == RESTART and not rank.has_trained
-        return is_resized and is_starting and bool(self.witness.ordered)
+        return is_resized and is_starting and bool(self.observer.ordered)
 
     def exported(self, rank: Rank, state: State, is_main: bool) -> None:
         self._exports[rank], self._exported_s = state, kernel.now
@@ -300,7 +300,7 @@ class Judge:
     def sent_back(self) -> None:
         """Note ``tell go-back``. A replica that has left its loop does not return, but is waited for."""
         self._continue_if_stopped()
-        if self.witness.highest_step >= self.cluster.launch.until:
+        if self.observer.highest_step >= self.cluster.launch.until:
             self.ends_twice = True
             self.faults.charge(costs.UNHEARD_EXIT)
 
@@ -308,28 +308,28 @@ class Judge:
         """Report a job that should have trained or ended by now."""
         if (overdue_s := self._timekeeper.overdue_s(kernel.now)) > 0:
             idle = f"after {kernel.now - self.account.committed_s:.0f} s"
-            self._report_time("downtime", f"the job is still at step {self.witness.newest.step} {idle}")
+            self._report_time("downtime", f"the job is still at step {self.observer.newest.step} {idle}")
             self.is_broken |= overdue_s > PATIENCE_S
 
     def check_orders(self) -> None:
         """Report a job that trains on after ``tell go-back`` or ``tell stop`` has succeeded."""
-        witness = self.witness
-        if witness.must_begin_at is not None and witness.newest.step > witness.must_begin_at + 1:
+        observer = self.observer
+        if observer.must_begin_at is not None and observer.newest.step > observer.must_begin_at + 1:
             self.report(
-                "status", f"tell go-back {witness.must_begin_at} has succeeded, but the job trains on"
+                "status", f"tell go-back {observer.must_begin_at} has succeeded, but the job trains on"
             )
-        witness.must_begin_at = None
-        if witness.newest.step > self.must_stop_at:
+        observer.must_begin_at = None
+        if observer.newest.step > self.must_stop_at:
             self.report("status", f"tell stop {self.must_stop_at} has succeeded, but the job trains on")
 
     def check_saving(self) -> None:
         """Report a healthy job that lets a save fall due, and the time of two saves pass, without one."""
-        witness, settings = self.witness, self.history.settings
-        saved_s = witness.saves[-1].whole_s if witness.saves else 0.0
+        observer, settings = self.observer, self.history.settings
+        saved_s = observer.saves[-1].whole_s if observer.saves else 0.0
         started_s = max(rank.started_s for rank in self.cluster.ranks)
         if self.account.charges or max(saved_s, started_s) > self._unsaved_since[0]:
-            self._unsaved_since, self._save_due_s = (kernel.now, witness.newest.step), math.inf
-        seconds, steps = kernel.now - self._unsaved_since[0], witness.newest.step - self._unsaved_since[1]
+            self._unsaved_since, self._save_due_s = (kernel.now, observer.newest.step), math.inf
+        seconds, steps = kernel.now - self._unsaved_since[0], observer.newest.step - self._unsaved_since[1]
         by_clock = self.history.script == "trainer" and seconds > 120 * settings.get("save_minutes", math.inf)
         if steps > settings.get("checkpoint_every", math.inf) or (by_clock and steps > 2):
             self._save_due_s = min(self._save_due_s, kernel.now + 2 * self.history.save_s + 1)
@@ -364,47 +364,49 @@ class Judge:
                 self._add("goodput", f"it is between {least:.0%} and {most:.0%}: {found.string}")
 
     def _check_last_lines(self, status: int, lines: list[str]) -> None:
-        witness = self.witness
+        observer = self.observer
         for found in filter(None, map(SAVED.search, lines)):
             step = int(found[1] or found[2])
             if step and not any(
-                save.step == step and (save.exists or self.damaged) for save in witness.saves
+                save.step == step and (save.exists or self.damaged) for save in observer.saves
             ):
                 self.report("last line", f"there is no checkpoint of step {step}: {found.string}")
-            elif step < witness.usable_step and not (
-                witness.ordered or self.account.healed_s > kernel.now - 5
+            elif step < observer.usable_step and not (
+                observer.ordered or self.account.healed_s > kernel.now - 5
             ):
-                self.report("last line", f"step {witness.usable_step} is saved: {found.string}")
+                self.report("last line", f"step {observer.usable_step} is saved: {found.string}")
             elif (
-                found[1] and step < witness.newest.step and not (witness.ordered or witness.may_lose_steps())
+                found[1]
+                and step < observer.newest.step
+                and not (observer.ordered or observer.may_lose_steps())
             ):
-                self.report("last line", f"the job has reached step {witness.newest.step}: {found.string}")
+                self.report("last line", f"the job has reached step {observer.newest.step}: {found.string}")
             elif found[2] and status == 1 and self.is_preempted:
                 self.report("status", f"the status is 1 after SIGTERM, but steps are lost: {found.string}")
             elif found[1] and status == STEPS_LOST:
                 self.report("status", f"the status is {STEPS_LOST}, but no step is lost: {found.string}")
 
     def _check_success(self) -> bool:
-        launch, witness = self.cluster.launch, self.witness
+        launch, observer = self.cluster.launch, self.observer
         if not self._mains:
             self.report("status", "the status is 0, but no main rank has exported the model")
             return False
         state = self._exports[self._mains[-1]]
         is_short = state.step < launch.until
-        if witness.ordered or (is_short and self.may_end_early):
+        if observer.ordered or (is_short and self.may_end_early):
             # A stop that came too late, or after a go-back that did, holds for the next launch.
-            self.may_end_early &= not is_short or bool(witness.ordered)
+            self.may_end_early &= not is_short or bool(observer.ordered)
             self._exports, self._mains = {}, []
-            return bool(witness.ordered)
+            return bool(observer.ordered)
         if is_short and self.history.script == "driver":
             self.report("status", f"the status is 0 at step {state.step} of {launch.until}")
-        if missing := witness.missing_samples(state, is_end_of_data=is_short):
+        if missing := observer.missing_samples(state, is_end_of_data=is_short):
             self.report("samples", f"the status is 0 at step {state.step}, but {missing} were never trained")
         last = {(rank.replica, rank.position): one.batches for rank, one in self._exports.items()}
-        models = {state.batches, witness.newest.batches} if self.ends_twice else set(last.values())
+        models = {state.batches, observer.newest.batches} if self.ends_twice else set(last.values())
         if len(models) > 1 and not self.account.is_state_lost:
             self.report("weights", "the ranks have exported different models")
-        is_saved = any(save.step == state.step and save.exists for save in witness.saves)
+        is_saved = any(save.step == state.step and save.exists for save in observer.saves)
         # It is the Trainer that turns a failed last save into an exit status.
         if not (is_saved or self.damaged or (self.history.script == "driver" and self.account.unsaveable_s)):
             self.report("status", f"the status is 0, but step {state.step} is not saved")
@@ -414,7 +416,7 @@ class Judge:
         return True
 
     def _check_rotation(self) -> None:
-        saves = self.witness.saves
+        saves = self.observer.saves
         run = saves[-1].path.rpartition("/")[0]
         valid = {save.path: save for save in saves if save.counts and save.path.startswith(run)}
         ordinary = [save for save in valid.values() if re.search(r"-[0-9a-f]{8}$", save.path)]
@@ -465,7 +467,7 @@ class Judge:
         """Run the commands with which a user would examine the job's folder."""
         if (
             self._run("checkpoints", CHECKPOINTS, "--verify").status
-            and self.witness.saves
+            and self.observer.saves
             and not self.damaged
         ):
             self.report("check", "fthsdp checkpoints --verify fails")

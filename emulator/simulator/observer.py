@@ -76,7 +76,7 @@ class Save:
         return has_shards and not is_sealed and kernel.now < self.whole_s + SEAL_S
 
 
-class Witness:
+class Observer:
     """Judges the states and the rollbacks of one experiment.
 
     newest:         the newest state since the last rollback, which the job reached at ``progress_s``

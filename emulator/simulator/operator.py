@@ -26,7 +26,7 @@ REFUSED: Final = 2  # exit status
 class Operator:
     def __init__(self, judge: Judge) -> None:
         self._judge = judge
-        self._witness = judge.witness
+        self._observer = judge.observer
         self._cluster = judge.cluster
 
     def _tell(self, *words: object, accepted: Callable[[], object] = lambda: None) -> Process:
@@ -57,7 +57,7 @@ class Operator:
         judge.must_stop_at = math.inf
 
         def accepted() -> None:
-            if judge.stops == 1 and self._witness.highest_step + 1 < step:
+            if judge.stops == 1 and self._observer.highest_step + 1 < step:
                 judge.must_stop_at = step
 
         if self._cluster.launch.requeues and kernel.random.random() < 0.6:
@@ -66,33 +66,33 @@ class Operator:
             self._tell("stop")
 
     def _save(self) -> None:
-        witness = self._witness
-        step, rollbacks = witness.newest.step, len(witness.rollbacks)
+        observer = self._observer
+        step, rollbacks = observer.newest.step, len(observer.rollbacks)
 
         def accepted() -> None:
-            is_saved = any(save.step >= step for save in witness.saves) or not step
+            is_saved = any(save.step >= step for save in observer.saves) or not step
             has_rolled_back = (
-                len(witness.rollbacks) > rollbacks or witness.stored_rollback_s > witness.progress_s
+                len(observer.rollbacks) > rollbacks or observer.stored_rollback_s > observer.progress_s
             )
-            if not (is_saved or witness.ordered or has_rolled_back):
+            if not (is_saved or observer.ordered or has_rolled_back):
                 self._judge.report("status", f"tell save has succeeded at step {step}, but that is not saved")
 
         self._tell("save", *kernel.random.choice(((), ("--keep",))), accepted=accepted)
 
     def _go_back(self, accepted: Callable[[], object] = lambda: None) -> Process:
         """Send the job to one of its older checkpoints, or to its initial state."""
-        witness = self._witness
-        steps = [save.step for save in witness.saves if save.counts and save.exists]
-        step = kernel.random.choice([step for step in steps if step < witness.newest.step] or [0])
+        observer = self._observer
+        steps = [save.step for save in observer.saves if save.counts and save.exists]
+        step = kernel.random.choice([step for step in steps if step < observer.newest.step] or [0])
         self._judge.lasting_steps.add(step)
-        witness.ordered.append(step)
-        witness.being_ordered.append(step)
+        observer.ordered.append(step)
+        observer.being_ordered.append(step)
         process = self._tell("go-back", step, accepted=accepted)
 
         def exited() -> None:
-            witness.being_ordered.remove(step)
+            observer.being_ordered.remove(step)
             if process.status == REFUSED:
-                witness.take_back(step)
+                observer.take_back(step)
 
         process.on_exit.append(exited)
         return process
@@ -123,26 +123,28 @@ class Operator:
 
     def _forgotten(self, save: Save, told_s: float) -> None:
         save.is_forgotten = True  # old advice would otherwise give up the next checkpoint of that step
-        if self._witness.refused_s < told_s:  # or the storage may have refused the mark
+        if self._observer.refused_s < told_s:  # or the storage may have refused the mark
             self._judge.check_listing(save, "withdrawn")
 
     def prepare(self, change: Change) -> None:
         """Make a change while the job does not run, and wait for it."""
-        witness = self._witness
-        if change == "checkpoints_only" and witness.saved_step:
+        observer = self._observer
+        if change == "checkpoints_only" and observer.saved_step:
             self._judge.forget_goodput()
             for name in sorted(disk.folder(self._cluster.folder).entries):
                 if f"{self._cluster.folder}/{name}" != CHECKPOINTS:
                     disk.put(f"{self._cluster.folder}/{name}", None)
-        elif change in ("go_back", "skip") and witness.saved_step:
-            state, step = witness.newest, witness.saved_step
+        elif change in ("go_back", "skip") and observer.saved_step:
+            state, step = observer.newest, observer.saved_step
             skip = self._tell("skip", step) if change == "skip" else None
             if skip is not None and processes.wait_for(skip) and skip.status == 0:
-                witness.skipped.update(state.batches[step - 1])
+                observer.skipped.update(state.batches[step - 1])
             if processes.wait_for(back := self._go_back()) and back.status == 0:
-                witness.ordered[-1] = witness.must_begin_at = witness.ordered[-1] or self._first_step(back)
+                observer.ordered[-1] = observer.must_begin_at = observer.ordered[-1] or self._first_step(back)
 
     def _first_step(self, go_back: Process) -> int:
         """Return the step that ``tell go-back 0`` has chosen. A run may have begun from a checkpoint."""
         answer = "\n".join(output_of(go_back, 1).lines)
-        return next((one.step for one in self._witness.saves if f"to step {one.step} (initial)" in answer), 0)
+        return next(
+            (one.step for one in self._observer.saves if f"to step {one.step} (initial)" in answer), 0
+        )

@@ -55,7 +55,7 @@ class Probe:
         self._injector.reached(self.rank, point)
 
     def begin_step(self, step: int, weights: Weights) -> None:
-        self._judge.witness.holds(self.rank, step, weights)
+        self._judge.observer.holds(self.rank, step, weights)
         self.rank.steps_begun += 1
         if step >= self._injector.effects.failing_step:
             self.rank.error = "this step always fails"
@@ -115,9 +115,9 @@ class Probe:
         self.rank.is_paused = False
 
     def updated(self, step: int, before: Weights, samples: Sequence[int], after: Weights) -> None:
-        if self._judge.cluster.launch.way == "alone" and step > self._judge.witness.newest.step:
+        if self._judge.cluster.launch.way == "alone" and step > self._judge.observer.newest.step:
             self._judge.committed(step, [0])  # it has no store on the disk
-        self._judge.witness.updated(self.rank, step, before, samples, after)
+        self._judge.observer.updated(self.rank, step, before, samples, after)
         self._judge.check_orders()
         self._judge.check_saving()
         if step in self.replayed and self.history.replay_s:
@@ -129,12 +129,12 @@ class Probe:
         self._judge.account.shard_ended(self.rank.replica, shard, has_short_batch=rows % BATCH > 0)
 
     def drew(self, step: int, samples: Sequence[int], numbers: bytes) -> None:
-        self._judge.witness.drew(self.rank, (self.until, step, *samples), numbers)
+        self._judge.observer.drew(self.rank, (self.until, step, *samples), numbers)
 
     def export(self, step: int, weights: Weights, is_main: bool) -> None:
         """Do what a script does after its loop."""
         self.rank.has_left_loop = True
-        state = self._judge.witness.holds(self.rank, step, weights)
+        state = self._judge.observer.holds(self.rank, step, weights)
         earlier = len(self.rank.waits)
         self._work(EXPORT_S)
         self._wait([wait for wait in self.rank.waits[earlier:] if wait.until_s == math.inf])

@@ -60,15 +60,15 @@ JSON = click.Option(
 )
 
 
-def _extended(command: click.Command, rehearse: Callable[..., int], *options: click.Option) -> click.Command:
-    """Return a copy of ``command`` with extra ``options``. With --mock-gpu, the copy calls ``rehearse``
+def _extended(command: click.Command, run_dry: Callable[..., int], *options: click.Option) -> click.Command:
+    """Return a copy of ``command`` with extra ``options``. With --mock-gpu, the copy calls ``run_dry``
     instead of the command's own callback."""
 
     def run(mock_gpu: str | None, **given: Any) -> Any:
         if mock_gpu:
             try:
                 require_torch("--mock-gpu")
-                return rehearse(mock_gpu, **given)
+                return run_dry(mock_gpu, **given)
             except (ConfigError, BuildError, OSError) as error:
                 raise UserError(str(error)) from None
         for option in options:
@@ -83,7 +83,7 @@ def _extended(command: click.Command, rehearse: Callable[..., int], *options: cl
     return extended
 
 
-def _launch_rehearsal(gpus: str, slowdown: float | None, json_file: Path | None, **given: Any) -> int:
+def _launch_dry_run(gpus: str, slowdown: float | None, json_file: Path | None, **given: Any) -> int:
     from emulator.dry_run.hosts import Choices, LaunchOnHosts
     from emulator.dry_run.step_time import Timing
     from emulator.dry_run.verdict import announce, carry_out, check_writable
@@ -97,13 +97,13 @@ def _launch_rehearsal(gpus: str, slowdown: float | None, json_file: Path | None,
         launch = LaunchOnHosts(Options(**given), gpus, slowdown, choices)
     except ScheduleError as error:
         raise UserError(str(error)) from None
-    click.echo(f"dry run: the job has its own store and checkpoints, in {launch.rehearsal.folder}", err=True)
-    announce(launch.rehearsal)
+    click.echo(f"dry run: the job has its own store and checkpoints, in {launch.dry_run.folder}", err=True)
+    announce(launch.dry_run)
     timing = Timing(costs_of(model_name(gpus)), parse_gpus(gpus)[0].peak_flops, None, None)
     return carry_out(launch, timing, json_file, keep=True)
 
 
-def _node_rehearsal(
+def _node_dry_run(
     gpus: str, launcher: str, job: str, interface: str, command: tuple[str, ...], **site: str
 ) -> int:
     from emulator.dry_run.hosts import check_memory
@@ -118,5 +118,5 @@ def _node_rehearsal(
     return run_mock_node(gpus, command, partial(real.run_node, at, token, job, interface, command, **site))
 
 
-launch = _extended(real.launch, _launch_rehearsal, MOCK_GPU, SLOWDOWN, *CHOICES, JSON)
-node = _extended(real.node, _node_rehearsal, MOCK_GPU)
+launch = _extended(real.launch, _launch_dry_run, MOCK_GPU, SLOWDOWN, *CHOICES, JSON)
+node = _extended(real.node, _node_dry_run, MOCK_GPU)

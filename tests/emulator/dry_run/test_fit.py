@@ -12,12 +12,12 @@ from emulator.dry_run._job_shares import completed
 from emulator.dry_run.memory_fit import is_failure_of_short_run, judge
 from emulator.dry_run.planning import FILE, read_planning
 from emulator.dry_run.report import Blame, HostUse, Optimizing, Sizes, Usage
-from emulator.dry_run.settings import MAX_PROCESSES, Rehearsal, folded_ranks, script_ranks, unfolded
+from emulator.dry_run.settings import MAX_PROCESSES, DryRunSettings, folded_ranks, script_ranks, unfolded
 from emulator.gpu.models import GIB, MIB
 from emulator.gpu.trend import rise
 from faultinject import JobShape
 
-FOLDED = Rehearsal(("a.py",), "h100:8", None, 1, None, 0, 64, (0, 1, 8), (), Path())
+FOLDED = DryRunSettings(("a.py",), "h100:8", None, 1, None, 0, 64, (0, 1, 8), (), Path())
 
 
 def usage(rank=0, host_gib=1, host_growth=0, life=(0, 1), **fields):

@@ -29,7 +29,7 @@ from emulator.dry_run.faults import (
 from emulator.dry_run.first_use import compiling_ahead
 from emulator.dry_run.placeholder_ranks import _process_count
 from emulator.dry_run.progress import Progress, ProgressWatch, write_commit, write_progress
-from emulator.dry_run.settings import MAX_PROCESSES, Rehearsal, faults_and_ranks, script_ranks, unfolded
+from emulator.dry_run.settings import MAX_PROCESSES, DryRunSettings, faults_and_ranks, script_ranks, unfolded
 from emulator.gpu._build import build_backend
 from faultinject import POINTS, JobShape, Schedule, dump, kind_of
 from faultinject import vocabulary as v
@@ -63,8 +63,8 @@ def test_each_rank_runs_once_and_each_node_has_the_script_equally_often(nodes, n
     size, count = 96 // nodes, 2 * len(real) // nodes
     assert {0, *needed} <= set(real) and len(real) > 1
     assert [position // size for position in real] == [index // count for index in range(len(real))]
-    rehearsal = Rehearsal((), "h100", None, 1, None, 2, 48, real, (), tmp_path, nodes=nodes)
-    light = [(parent, child) for parent in real for child in rehearsal.light_ranks(parent, 4)]
+    dry_run = DryRunSettings((), "h100", None, 1, None, 2, 48, real, (), tmp_path, nodes=nodes)
+    light = [(parent, child) for parent in real for child in dry_run.placeholder_ranks(parent, 4)]
     assert sorted([*real, *(child for _, child in light)]) == list(range(48))
     assert all(parent // size == child // size for parent, child in light)
 
@@ -98,7 +98,7 @@ def test_the_strategy_draws_every_kind_and_nothing_that_a_run_refuses(tmp_path):
 def test_a_pipeline_runs_the_script_once_in_each_stage(asking, tmp_path):
     shape = JobShape(replicas=12, ranks_per_replica=1024)
     faults, real = faults_and_ranks(shape, 24, None, 20, 0, (), True)
-    old = Rehearsal((), "h100", None, 1, None, 12, 1024, real, faults, tmp_path, nodes=24, drawn=20)
+    old = DryRunSettings((), "h100", None, 1, None, 12, 1024, real, faults, tmp_path, nodes=24, drawn=20)
     new = unfolded(old, [range(real[at] % 64, 1024, 64) for at in asking])
     assert new.real_ranks == tuple(range(0, 1024, 64)) and new.processes <= MAX_PROCESSES
     assert list(map(kind_of, new.faults)) == list(map(kind_of, faults))
@@ -117,7 +117,9 @@ def test_only_another_fault_excuses_one_that_never_met_its_recovery(tmp_path):
 def test_a_terminal_keeps_one_line_for_each_fault_and_recovery(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     (tmp_path / "lives").mkdir()
-    watch = ProgressWatch(Rehearsal((), "h100", None, 1, None, 2, 1, (0,), (CRASH,), tmp_path), False, True)
+    watch = ProgressWatch(
+        DryRunSettings((), "h100", None, 1, None, 2, 1, (0,), (CRASH,), tmp_path), False, True
+    )
     struck_file(tmp_path, 0, "anywhere").write_bytes(encode(Injected(0, "compute.bucket", 1)))
     # Replica 1 begins step 1 in its second life, and fails again before the commit.
     for step, (life, commits) in enumerate([(1, True), (2, False), (3, True), (3, True)]):
@@ -219,7 +221,7 @@ def test_a_loader_that_is_slower_than_the_limit_is_still_tried_at_the_last_shard
 
 def test_the_progress_names_the_phase_that_holds_a_start_up(tmp_path):
     (tmp_path / "lives").mkdir()
-    watch = ProgressWatch(Rehearsal(("a.py",), "h100", None, 1, None, 2, 1, (0,), (), tmp_path), False)
+    watch = ProgressWatch(DryRunSettings(("a.py",), "h100", None, 1, None, 2, 1, (0,), (), tmp_path), False)
     files = [tmp_path / f"{FILES}{replica}-0" for replica in range(2)]
     files[0].write_text(Phase.TRAINER.name)
     assert watch._state() == "2 ranks are starting: imports"
@@ -235,11 +237,11 @@ def test_the_progress_names_the_phase_that_holds_a_start_up(tmp_path):
 
 @pytest.mark.parametrize(("ranks", "processes"), [(16, 32), (17, 4), (24, 4), (128, 4), (256, 4)])
 def test_beyond_a_few_dozen_ranks_only_a_few_run_the_script(ranks, processes):
-    from fthsdp.commands.run import _rehearsal, run
+    from fthsdp.commands.run import _dry_run, run
 
     words = f"--mock-gpu h100:8 --replicas 2 --ranks {ranks} -- {EXAMPLE}".split()
-    with _rehearsal(run.make_context("run", words).params, keep=False) as rehearsal:
-        assert rehearsal.processes == processes
+    with _dry_run(run.make_context("run", words).params, keep=False) as dry_run:
+        assert dry_run.processes == processes
 
 
 def test_memory_is_checked_for_a_job_without_light_ranks(monkeypatch):

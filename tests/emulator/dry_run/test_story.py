@@ -13,7 +13,7 @@ from emulator.dry_run._fault_words import WHAT, WHEN, in_words
 from emulator.dry_run.faults import KINDS, draw_faults, struck_file
 from emulator.dry_run.progress import ProgressWatch, write_commit
 from emulator.dry_run.report import Finding, Sizes, Stopped, Usage, report
-from emulator.dry_run.settings import Rehearsal
+from emulator.dry_run.settings import DryRunSettings
 from emulator.dry_run.step_time import Timing
 from emulator.dry_run.verdict import Checked, carry_out
 from emulator.forecast.folders import open_folder
@@ -56,7 +56,7 @@ def commit_all(folder, watch, steps):
 
 def watching(folder, *faults):
     (folder / "lives").mkdir()
-    return ProgressWatch(Rehearsal((), "h100", None, 1, None, 3, 1, (0,), faults, folder), False)
+    return ProgressWatch(DryRunSettings((), "h100", None, 1, None, 3, 1, (0,), faults, folder), False)
 
 
 def test_the_report_names_each_fault_and_draws_the_stored_commits(tmp_path):
@@ -90,7 +90,7 @@ class Ended:
     """A program that has left ``reports``, and exits with ``status``."""
 
     def __init__(self, folder, status, reports, replicas=0):
-        self.rehearsal = Rehearsal(("a.py",), "h100", None, 1, None, replicas, 1, (0,), (), folder)
+        self.dry_run = DryRunSettings(("a.py",), "h100", None, 1, None, replicas, 1, (0,), (), folder)
         self.run = lambda: status
         for each in reports:
             report(folder, each)
@@ -121,7 +121,7 @@ def test_the_outcome_of_a_program_comes_first_and_what_was_not_tested_last(
 
 @pytest.mark.parametrize("check", ["passes", "fails", "is interrupted"])
 def test_validate_takes_a_dry_run_that_has_ended_well_only_if_its_check_passes(check, tmp_path, monkeypatch):
-    def check_job(rehearsal, status):
+    def check_job(dry_run, status):
         if check == "is interrupted":
             raise KeyboardInterrupt
         (tmp_path / verdict.REPORT).touch()

@@ -182,8 +182,8 @@ def test_a_measured_value_that_a_typed_one_replaces_has_its_unit(tmp_path, monke
 def test_a_real_run_gives_its_times_and_its_failure_rate_scaled_to_the_job(tmp_path, monkeypatch):
     measured = MeasuredRun(86_400, steps=900, step_seconds=11, failures=4, restarts=4, restart_seconds=95)
     monkeypatch.setattr("emulator.forecast.folders.measure_run", lambda folder: measured)
-    rehearsal = _folder(tmp_path / "rehearsal", msgspec.structs.replace(PLANNING, step_seconds=7.0))
-    job = read_job(_folder(tmp_path / "run"), [rehearsal], ["layout.replicas=8"])
+    dry_run = _folder(tmp_path / "rehearsal", msgspec.structs.replace(PLANNING, step_seconds=7.0))
+    job = read_job(_folder(tmp_path / "run"), [dry_run], ["layout.replicas=8"])
     assert (job.model.step_seconds, job.failures.restart_seconds, job.failures.mtbf_minutes) == (11, 95, 90)
     assert sizes(job).gradients == GIB and job.source_of("failures.mtbf_minutes").kind == "predicted"
 

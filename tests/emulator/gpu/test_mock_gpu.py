@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from emulator.dry_run.faults import STEP_POINTS, check_faults, draw_faults
-from emulator.dry_run.settings import Rehearsal
-from emulator.dry_run.striking import RehearsalInjector
+from emulator.dry_run.settings import DryRunSettings
+from emulator.dry_run.striking import DryRunInjector
 from emulator.gpu import management
 from emulator.gpu.allocator import Allocator
 from emulator.gpu.models import GIB, MIB, gpu_uuid, visible_gpus
@@ -91,14 +91,14 @@ def test_random_faults_follow_their_seed_and_every_phase_has_a_point():
     assert {POINTS[name].where for name in (*STEP_POINTS, *(PHASE_POINTS[p] for p in Phase))} == {"rank"}
 
 
-def rehearsal_of(faults, ranks, folder):
-    return Rehearsal((), "h100", None, MIB, None, 2, ranks, (0,), tuple(faults), folder)
+def dry_run_of(faults, ranks, folder):
+    return DryRunSettings((), "h100", None, MIB, None, 2, ranks, (0,), tuple(faults), folder)
 
 
 @pytest.mark.parametrize(("ranks", "fan_out"), [(2, 32), (100, 2), (8192, 32)])
 def test_folded_protocol_ranks_form_a_tree_and_represent_all_ranks(ranks, fan_out, tmp_path):
     faults = draw_faults(5, ranks, JobShape(replicas=2, ranks_per_replica=ranks), kinds=["crash"])
-    seating = rehearsal_of(faults, ranks, tmp_path).seating(fan_out)
+    seating = dry_run_of(faults, ranks, tmp_path).seating(fan_out)
     assert sum(seating.sizes) == ranks and all(seating.alone(fault.rank[1]) for fault in faults)
     heard = {child: position for position in seating.positions for child in seating.family(position)}
     assert heard == {position: parent(position, fan_out) for position in seating.positions[1:]}
@@ -120,8 +120,8 @@ def test_folded_protocol_ranks_form_a_tree_and_represent_all_ranks(ranks, fan_ou
 )
 def test_a_fault_delays_only_its_own_links_from_its_onset(fault, delayed, tmp_path):
     parties = {"a": (0, 0), "b": (0, 8), "c": (1, 0), "s": STORE}
-    rehearsal = rehearsal_of([fault], 16, tmp_path)
-    network = Network(RehearsalInjector(rehearsal, (0, 0)), rehearsal.shape)
+    dry_run = dry_run_of([fault], 16, tmp_path)
+    network = Network(DryRunInjector(dry_run, (0, 0)), dry_run.shape)
 
     def late():
         return " ".join(x + y for x, y in permutations(parties, 2) if network.delay_s(parties[x], parties[y]))

@@ -6,7 +6,7 @@ from functools import partial
 
 import torch
 
-from emulator.gpu import install, witnesses
+from emulator.gpu import install, tracking
 
 from .cases import run_cases
 
@@ -25,8 +25,8 @@ def trained(make, device, size):
     optimizer = make(params)
     for step in range(3):
         bucket = torch.empty(size + 5, device=device)
-        witnesses.keep(machine, bucket[:size], step - 0.7)
-        witnesses.keep(machine, bucket[size:], step + 0.3)
+        tracking.keep(machine, bucket[:size], step - 0.7)
+        tracking.keep(machine, bucket[size:], step + 0.3)
         params[0].grad, params[1].grad = (bucket / 3).split([size, 5])
         optimizer.step()
     return params
@@ -34,15 +34,15 @@ def trained(make, device, size):
 
 def case_optimizers_update_witnesses_and_small_tensors_as_on_the_cpu():
     for make in OPTIMIZERS:
-        with witnesses.updating(machine):
+        with tracking.updating(machine):
             large, small = trained(make, "cuda", LARGE)
-        assert not machine.access(large).has_values and witnesses.is_followed(machine, large)
+        assert not machine.access(large).has_values and tracking.is_followed(machine, large)
         assert torch.equal(torch.cat([large[:1], small]).cpu(), torch.cat(trained(make, "cpu", 1)))
 
 
 def case_a_witness_survives_the_host_and_shows_rounding():
     tensor = torch.empty(4 * LARGE, device="cuda")
-    witnesses.keep(machine, tensor, 0.1)
+    tracking.keep(machine, tensor, 0.1)
     assert torch.equal(tensor.clone().cpu().cuda(), tensor)
     assert tensor.half().float()[0].item() == torch.tensor(0.1).half().item()
 
@@ -50,14 +50,14 @@ def case_a_witness_survives_the_host_and_shows_rounding():
 def case_writes_that_a_witness_misses_are_counted_also_in_copies():
     for write in (lambda t: t[7].fill_(1), lambda t: t[:512].add_(1), lambda t: t.addmm_(t + 1, t + 2)):
         tensor = torch.empty(1024, 1024, device="cuda")
-        witnesses.keep(machine, tensor, 0.1)
-        with witnesses.updating(machine):
+        tracking.keep(machine, tensor, 0.1)
+        with tracking.updating(machine):
             write(tensor)
-            assert not witnesses.is_followed(machine, tensor.clone())
-            assert witnesses.is_followed(machine, tensor.zero_())
+            assert not tracking.is_followed(machine, tensor.clone())
+            assert tracking.is_followed(machine, tensor.zero_())
 
 
 if __name__ == "__main__":
     machine = install("h100", order_seed=1)
-    witnesses.begin(machine)
+    tracking.begin(machine)
     run_cases(globals())

@@ -10,12 +10,12 @@ import pytest
 from faultinject import Schedule, load
 from faultinject.vocabulary import ReplicaLostForEver
 from fthsdp.commands.emulate import emulate
-from tests.tools.emulator_regressions import exhibits
+from tests.tools.emulator_regressions import regressions
 
 ROOT = Path(__file__).resolve().parents[3]
 FOLDER = ROOT / "tests/tools/emulator_regressions"
 GUIDE = (FOLDER / "README.md").read_text(encoding="utf-8")
-COMMANDS = {exhibit.name: list(exhibit.options) for exhibit in exhibits()}
+COMMANDS = {regression.name: list(regression.options) for regression in regressions()}
 ENTRY = re.compile(r"^\| (\d{3}) \| .+ \| .+ \|$", re.MULTILINE)
 
 

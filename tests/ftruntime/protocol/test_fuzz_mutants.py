@@ -15,7 +15,7 @@ from faultinject.fuzz import Case
 from tests.tools.mutants import command
 from tests.tools.mutants.child import Hunted, hunt
 from tests.tools.mutants.explored import caught_by_exploring
-from tests.tools.mutants.killing_cases import witnesses
+from tests.tools.mutants.killing_cases import killing_cases
 from tests.tools.mutants.page import page, survivors
 from tests.tools.mutants.table import Edit, Mutant, StaleMutant, bent_sources, mutants
 
@@ -80,9 +80,9 @@ def test_a_short_hunt_catches_one_mutant_and_misses_another():
     assert 1 <= caught.pop("schedules") <= 4 and caught.pop("caught_by")
     assert caught == {
         "name": "one-stream-for-two",
-        "witnessed": False,
+        "by_killing_case": False,
         "states": 0,
-        "exhibits": 0,
+        "regressions": 0,
         "failed": 0,
         "counted": 0,
     }
@@ -183,7 +183,7 @@ def test_a_page_that_cannot_be_written_is_refused_before_the_hunt(tmp_path, monk
 def test_a_witness_catches_its_mutant_without_any_drawn_case():
     result = run("--only", "grows-while-nobody-trains", "--schedules", 0, "--states", 0, "--json")
     (row,) = json.loads(result.stdout)["mutants"]
-    assert (result.exit_code, row["witnessed"], row["caught_by"]) == (0, True, ["shrinking"])
+    assert (result.exit_code, row["by_killing_case"], row["caught_by"]) == (0, True, ["shrinking"])
 
 
 @pytest.mark.slow
@@ -191,8 +191,8 @@ def test_without_schedules_witnesses_decide_and_a_doubly_guarded_mutant_needs_no
     names = ("promises-while-it-installs", "successor-is-not-noticed", "fenced-and-goes-on")
     result = run(*(word for name in names for word in ("--only", name)), "--json")
     rows = json.loads(result.stdout)["mutants"]
-    assert result.exit_code == 0 and [row["witnessed"] for row in rows] == [True, False, True]
-    assert [(row["schedules"], row["states"], row["exhibits"]) for row in rows] == [
+    assert result.exit_code == 0 and [row["by_killing_case"] for row in rows] == [True, False, True]
+    assert [(row["schedules"], row["states"], row["regressions"]) for row in rows] == [
         (0, 0, 1),
         (0, 0, 0),
         (0, 0, 0),
@@ -200,17 +200,17 @@ def test_without_schedules_witnesses_decide_and_a_doubly_guarded_mutant_needs_no
 
 
 def test_every_mutant_has_a_witness_or_is_guarded_twice():
-    stored = witnesses()
+    stored = killing_cases()
     assert [m.name for m in mutants() if m.name not in stored and m.together not in stored] == []
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_every_witness_still_catches_its_mutant_as_the_page_says():
-    """A change of timing can lead a witness past its situation, and nothing else would notice."""
+    """A change of timing can lead a killing case past its situation, and nothing else would notice."""
     result = run("--json", "--quiet")
     found = json.loads(result.stdout)
-    assert {row["name"] for row in found["mutants"] if row["witnessed"]} == witnesses().keys()
+    assert {row["name"] for row in found["mutants"] if row["by_killing_case"]} == killing_cases().keys()
     assert (result.exit_code, found["survived"]) == (0, [])
     shown = (Path(__file__).parents[3] / "benchmarks/suites/mutants.md").read_text(encoding="utf-8")
     assert f"\n{found['caught']} of {len(mutants())} are caught" in shown
@@ -218,6 +218,6 @@ def test_every_witness_still_catches_its_mutant_as_the_page_says():
 
 @pytest.mark.slow
 def test_every_witness_belongs_to_a_mutant_and_passes_without_it():
-    assert set(witnesses()) <= {mutant.name for mutant in mutants()}
-    cases = {json.dumps(each.case): name for name, each in witnesses().items() if each.case}
+    assert set(killing_cases()) <= {mutant.name for mutant in mutants()}
+    cases = {json.dumps(each.case): name for name, each in killing_cases().items() if each.case}
     assert [name for case, name in cases.items() if judge(msgspec.json.decode(case, type=Case)).labels] == []

@@ -1,5 +1,5 @@
 """Regression schedules: randomly drawn faults that each once broke the emulator (README.md here)."""
 
-from .exhibits import Exhibit, exhibits
+from .regressions import Regression, regressions
 
-__all__ = ["Exhibit", "exhibits"]
+__all__ = ["Regression", "regressions"]

@@ -1,7 +1,7 @@
 """Tests one mutant, in a new process that has not imported the protocol yet.
 
-The *budget* is the fuzzing schedules that may be run. A *witness* is the stored case that caught the mutant
-before, and an *exhibit* is a regression schedule of the museum.
+The *budget* is the fuzzing schedules that may be run. A *killing case* is the stored case that caught the
+mutant before, and a *regression* is a stored schedule that needs one rule.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from .bend import bend
-from .killing_cases import Witness, witnesses
+from .killing_cases import KillingCase, killing_cases
 from .table import bent_sources, mutants
 
 MOST_SECONDS = 10.0  # for one case; a mutant that makes a job loop counts as caught
@@ -22,22 +22,22 @@ class Hunted(msgspec.Struct, frozen=True):
     """The result for one mutant.
 
     labels:           what failed; empty if nothing caught it
-    schedules, states, exhibits:  how many fuzzing cases, model checker states and regression schedules were
+    schedules, states, regressions:  how many fuzzing cases, model checker states and regressions were
                       tried until the mutant was caught; 0 if none were
     failed, counted:  if counting was requested, ``failed`` out of ``counted`` fuzzing cases failed
-    witnessed:        whether the stored case that caught the mutant before has caught it again
-    witness:          the fuzzing case, model-checked job or regression schedule that caught it
+    by_killing_case:        whether the stored case that caught the mutant before has caught it again
+    killing case:          the fuzzing case, model-checked job or regression schedule that caught it
     """
 
     name: str
     schedules: int
     labels: tuple[str, ...] = ()
     states: int = 0
-    exhibits: int = 0
+    regressions: int = 0
     failed: int = 0
     counted: int = 0
-    witnessed: bool = False
-    witness: Witness | None = None
+    by_killing_case: bool = False
+    killing_case: KillingCase | None = None
 
 
 def hunt(name: str, seed: int, schedules: int, states: int, counting: float = 0.0) -> Hunted:
@@ -53,7 +53,7 @@ def hunt(name: str, seed: int, schedules: int, states: int, counting: float = 0.
     _apply(name)
     found = _hunt(name, seed, schedules)
     if not found.labels:
-        found = _witnessed(found)
+        found = _by_killing_case(found)
     if not found.labels and states:
         found = _explored(found, states)
     if not found.labels:
@@ -61,15 +61,16 @@ def hunt(name: str, seed: int, schedules: int, states: int, counting: float = 0.
     return _counted(found, seed, schedules, counting) if counting else found
 
 
-def confront(witness: Witness, states: int) -> Hunted:
-    """Apply ``witness.mutant``, and rerun the stored case that caught it before. Call once per process."""
-    _apply(witness.mutant)
-    found = Hunted(witness.mutant, 0)
-    if witness.job is not None:
-        found = _explored(found, states, witness.job) if states else found
+def confront(killing_case: KillingCase, states: int) -> Hunted:
+    """Apply ``killing_case.mutant``, and rerun the stored case that caught it before. Call once per
+    process."""
+    _apply(killing_case.mutant)
+    found = Hunted(killing_case.mutant, 0)
+    if killing_case.job is not None:
+        found = _explored(found, states, killing_case.job) if states else found
     else:
-        found = _shown(found, witness.exhibit) if witness.exhibit else _witnessed(found)
-    return msgspec.structs.replace(found, witnessed=bool(found.labels))
+        found = _shown(found, killing_case.regression) if killing_case.regression else _by_killing_case(found)
+    return msgspec.structs.replace(found, by_killing_case=bool(found.labels))
 
 
 def _apply(name: str) -> None:
@@ -86,7 +87,7 @@ def _hunt(name: str, seed: int, schedules: int) -> Hunted:
         for found in judged(seed, range(schedules), ran, MOST_SECONDS):
             if found.labels:
                 case = msgspec.to_builtins(draw_case(seed, found.number))
-                return Hunted(name, found.number + 1, found.labels, witness=Witness(name, case=case))
+                return Hunted(name, found.number + 1, found.labels, killing_case=KillingCase(name, case=case))
     return Hunted(name, schedules)
 
 
@@ -98,10 +99,10 @@ def labels_of(case: dict[str, Any]) -> tuple[str, ...]:
     return judge(msgspec.convert(case, Case), MOST_SECONDS).labels
 
 
-def _witnessed(outlived: Hunted) -> Hunted:
-    case = witnesses().get(outlived.name, Witness(outlived.name)).case
+def _by_killing_case(outlived: Hunted) -> Hunted:
+    case = killing_cases().get(outlived.name, KillingCase(outlived.name)).case
     labels = () if case is None else labels_of(case)
-    return msgspec.structs.replace(outlived, labels=labels, witnessed=bool(labels))
+    return msgspec.structs.replace(outlived, labels=labels, by_killing_case=bool(labels))
 
 
 def _counted(found: Hunted, seed: int, schedules: int, seconds: float) -> Hunted:
@@ -110,7 +111,7 @@ def _counted(found: Hunted, seed: int, schedules: int, seconds: float) -> Hunted
     from emulator.fuzz.run import judge, many
     from faultinject.fuzz import draw_case
 
-    failed = int(bool(found.labels) and not (found.witnessed or found.states or found.exhibits))
+    failed = int(bool(found.labels) and not (found.by_killing_case or found.states or found.regressions))
     counted, until = schedules, time.monotonic() + seconds
     with many() as ran:
         for number in range(found.schedules, schedules):
@@ -123,12 +124,12 @@ def _counted(found: Hunted, seed: int, schedules: int, seconds: float) -> Hunted
 
 
 def _shown(outlived: Hunted, only: str = "") -> Hunted:
-    from .exhibited import caught_by_exhibits
+    from .regressions import caught_by_regressions
 
-    exhibits, wrong, name = caught_by_exhibits(only)
-    witness = Witness(outlived.name, exhibit=name) if wrong else None
+    regressions, wrong, name = caught_by_regressions(only)
+    killing_case = KillingCase(outlived.name, regression=name) if wrong else None
     return msgspec.structs.replace(
-        outlived, labels=(wrong,) * bool(wrong), exhibits=exhibits, witness=witness
+        outlived, labels=(wrong,) * bool(wrong), regressions=regressions, killing_case=killing_case
     )
 
 
@@ -136,6 +137,6 @@ def _explored(outlived: Hunted, most: int, only: int | None = None) -> Hunted:
     from .explored import caught_by_exploring
 
     states, wrong, job = caught_by_exploring(most, only)
-    witness = Witness(outlived.name, job=job) if wrong else None
+    killing_case = KillingCase(outlived.name, job=job) if wrong else None
     labels = (f"explored: {wrong}",) * bool(wrong)
-    return msgspec.structs.replace(outlived, labels=labels, states=states, witness=witness)
+    return msgspec.structs.replace(outlived, labels=labels, states=states, killing_case=killing_case)

@@ -18,7 +18,7 @@ from ftruntime.compiled import VARIABLE
 from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError
 
 from .child import Hunted, confront, hunt, labels_of
-from .killing_cases import FILE, witnesses, write_witnesses
+from .killing_cases import FILE, killing_cases, write_killing_cases
 from .page import beside, page, survivors
 from .table import Mutant, StaleMutant, bent_sources, mutants
 
@@ -40,7 +40,7 @@ class Search(NamedTuple):
 @click.option(
     "--schedules",
     type=int,
-    help=f"Begin with so many random cases.  [default: the witness, then {SCHEDULES}]",
+    help=f"Begin with so many random cases.  [default: the killing case, then {SCHEDULES}]",
 )
 @click.option(
     "--states", type=int, default=STATES, show_default=True, help="States to explore in a job; 0 for none."
@@ -64,7 +64,7 @@ class Search(NamedTuple):
     callback=to_write,
     help="Write the table as this page, too.",
 )
-@click.option("--keep", is_flag=True, help="Store what catches a mutant as its witness.")
+@click.option("--keep", is_flag=True, help="Store what catches a mutant as its killing case.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
 def hunt_all(
@@ -81,10 +81,11 @@ def hunt_all(
 ) -> None:
     """Mutation-test the searches: remove each safeguard of the protocol, and see whether they find the bug.
 
-    Each mutant first meets its witness: the stored case that has caught it before. If it passes that, or if
+    Each mutant first meets its killing case: the stored case that has caught it before. If it passes that, or
+    if
     --schedules is given, it is run against the first cases of a campaign. Then small jobs are explored with
-    it, in every order of events, and the museum's schedules are replayed. One that passes all this survives,
-    unless its rule is guarded more than once and a mutant without any of the guards is caught.
+    it, in every order of events, and the regression schedules are replayed. One that passes all this
+    survives, unless its rule is guarded more than once and a mutant without any of the guards is caught.
 
     Exit status: 0 all were caught, alone or in that way; 1 one survived; 2 bad input; 130 interrupted with
     Ctrl-C.
@@ -126,7 +127,9 @@ def hunt_all(
 
 def _keep(found: list[Hunted]) -> None:
     try:
-        write_witnesses(witnesses() | {hunted.name: hunted.witness for hunted in found if hunted.witness})
+        write_killing_cases(
+            killing_cases() | {hunted.name: hunted.killing_case for hunted in found if hunted.killing_case}
+        )
     except OSError as error:
         raise UserError(f"{FILE} cannot be written ({error.strerror}); make it writable") from None
 
@@ -157,15 +160,15 @@ def _chosen(only: tuple[str, ...]) -> list[Mutant]:
     return chosen
 
 
-def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> Iterator[Hunted]:
+def _hunt_each(chosen: list[Mutant], search: Search, killing_cases_first: bool) -> Iterator[Hunted]:
     """Test each mutant in a fresh process, so that each imports its own mutated copy of the protocol."""
     os.environ.pop(VARIABLE, None)  # a compiled core cannot be mutated
     with process_pool(search.jobs, tasks_each=1) as pool:
         sound: dict[int, int] = {}  # by small job: the states that were explored without a mutant
-        for found in (_confront_each if witnesses_first else _search_each)(pool, chosen, search):
-            if found.witness and found.witness.case:
-                _judge_unbent(found.witness.case)
-            job = found.witness.job if found.witness else None
+        for found in (_confront_each if killing_cases_first else _search_each)(pool, chosen, search):
+            if found.killing_case and found.killing_case.case:
+                _judge_unbent(found.killing_case.case)
+            job = found.killing_case.job if found.killing_case else None
             if job is not None and min(search.states, found.states) > sound.get(job, 0):
                 sound[job] = min(search.states, 2 * found.states)
                 _explore_unbent(sound[job], job)
@@ -174,7 +177,7 @@ def _hunt_each(chosen: list[Mutant], search: Search, witnesses_first: bool) -> I
 
 def _confront_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Search) -> Iterator[Hunted]:
     """Rerun the stored case that caught each mutant before, and search anew only for those that pass it."""
-    stored = witnesses()
+    stored = killing_cases()
     asked = [pool.submit(confront, stored[m.name], search.states) for m in chosen if m.name in stored]
     caught = set()
     for found in (future.result() for future in asked):
@@ -182,7 +185,7 @@ def _confront_each(pool: ProcessPoolExecutor, chosen: list[Mutant], search: Sear
             caught.add(found.name)
             yield found
     left = [mutant for mutant in chosen if mutant.name not in caught]
-    # One that has a witness was once caught alone, so its rule is not known to be guarded twice.
+    # One that has a killing case was once caught alone, so its rule is not known to be guarded twice.
     guarded = [mutant for mutant in left if mutant.together in caught and mutant.name not in stored]
     yield from (Hunted(mutant.name, 0) for mutant in guarded)
     yield from _search_each(pool, [mutant for mutant in left if mutant not in guarded], search)
@@ -224,12 +227,12 @@ def _one_line(hunted: Hunted) -> str:
 
 def _budget(hunted: Hunted) -> str:
     states = f", {hunted.states:,} states" if hunted.states else ""
-    exhibits = f", {hunted.exhibits} exhibits" if hunted.exhibits else ""
-    witness = ", its witness" if hunted.witnessed else ""
+    regressions = f", {hunted.regressions} regressions" if hunted.regressions else ""
+    killing_case = ", its killing case" if hunted.by_killing_case else ""
     return (
-        "its witness"
-        if witness and not hunted.schedules
-        else f"{hunted.schedules:,} schedules{witness}{states}{exhibits}"
+        "its killing case"
+        if killing_case and not hunted.schedules
+        else f"{hunted.schedules:,} schedules{killing_case}{states}{regressions}"
     )
 
 
@@ -240,9 +243,9 @@ def _tell(chosen: list[Mutant], found: list[Hunted], as_json: bool) -> None:
             {
                 "name": h.name,
                 "schedules": h.schedules,
-                "witnessed": h.witnessed,
+                "by_killing_case": h.by_killing_case,
                 "states": h.states,
-                "exhibits": h.exhibits,
+                "regressions": h.regressions,
                 "caught_by": list(h.labels),
                 "failed": h.failed,
                 "counted": h.counted,

@@ -55,22 +55,22 @@ def _check(label: str) -> str:
 
 
 def _after(hunted: Hunted) -> str:
-    if hunted.witnessed:
-        return "its witness"
-    if not (hunted.schedules or hunted.states or hunted.exhibits):
+    if hunted.by_killing_case:
+        return "its killing case"
+    if not (hunted.schedules or hunted.states or hunted.regressions):
         return "no search"
-    if hunted.exhibits:
-        return f"{hunted.exhibits} exhibits"
+    if hunted.regressions:
+        return f"{hunted.regressions} regressions"
     return f"{hunted.states:,} states" if hunted.states else f"{hunted.schedules:,} schedules"
 
 
 INTRODUCTION = """\
 # Mutants: which safeguards are noticed when they are gone
 
-Each mutant takes one safeguard out of the protocol ([how](../../CONTRIBUTING.md#mutants)). Its witness is the
-case that has caught it before: a drawn schedule, the exploration of a small job, or one of
-the exhibits of the [museum](../../tests/tools/regressions/README.md) and of
-[the emulator's museum](../../tests/tools/emulator_regressions/README.md).
+Each mutant takes one safeguard out of the protocol ([how](../../CONTRIBUTING.md#mutants)). Its killing case
+is what has caught it before: a drawn schedule, the exploration of a small job, or one of
+the [protocol's regressions](../../tests/tools/regressions/README.md) or of
+[the emulator's regressions](../../tests/tools/emulator_regressions/README.md).
 This page was written by fthsdp {version}, with
 
 ```sh

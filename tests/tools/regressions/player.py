@@ -1,4 +1,5 @@
-"""Plays a script on a simulated job with the real protocol: a schedule of the museum, or a test's scenario.
+"""Plays a script on a simulated job with the real protocol: a schedule of the regressions, or a test's
+scenario.
 
 Each line is one of these commands. R is a replica: ``0``, or ``old0`` for its replaced processes. RANK is
 ``0/1``, or ``0`` for the leader. In a QUEUE, ``0`` means all ranks of the replica, and ``*`` every replica.

@@ -1,4 +1,4 @@
-"""Replays a schedule of the museum without its safeguard: ``python -m
+"""Replays a schedule of the regressions without its safeguard: ``python -m
 tests.ftruntime.protocol.regressions.rules FILE``.
 
 It needs a process of its own, because a mutant is applied before the protocol is imported.

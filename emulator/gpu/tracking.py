@@ -1,8 +1,8 @@
-"""Follows one element of each tensor that is too large to have values: its *witness*.
+"""Follows one element of each tensor that is too large to have values: its *tracked element*.
 
-The witness is the tensor's first element, and lies where that element would. Copies and elementwise operators
-compute it, and these are what optimizers, averages and ``state_dict`` mostly consist of. To a reader, all
-elements equal the witness. Any other write is counted in ``Block.missed_writes``.
+The tracked element is the tensor's first element, and lies where that element would. Copies and elementwise
+operators compute it, and these are what optimizers, averages and ``state_dict`` mostly consist of. To a
+reader, all elements equal the tracked element. Any other write is counted in ``Block.missed_writes``.
 
 A block that holds several tensors, such as a gradient bucket, has a ``Span`` for each. A small one keeps all
 its values, so that no result depends on whether a tensor is a view or has a block of its own (!). The
@@ -30,9 +30,9 @@ FIRST_VALUE: Final = 2**-10  # neither 0 nor a placeholder, and small enough for
 
 
 def begin(machine: Machine) -> None:
-    """Give each large tensor of floats a witness, and follow witnesses from now on."""
+    """Give each large tensor of floats a tracked element, and follow tracked elements from now on."""
     with _on_host(machine):
-        machine.has_witnesses = True
+        machine.tracks_elements = True
         for block in machine.blocks():
             block.missed_writes = 0
             if not (block.has_values or block.spans) and block.dtype and block.dtype.is_floating_point:
@@ -42,7 +42,7 @@ def begin(machine: Machine) -> None:
 
 @contextmanager
 def updating(machine: Machine) -> Iterator[None]:
-    """Give new tensors a witness too. Elsewhere, only results of tensors that have one do."""
+    """Give new tensors a tracked element too. Elsewhere, only results of tensors that have one do."""
     machine.new_blocks = set()
     try:
         yield
@@ -51,8 +51,9 @@ def updating(machine: Machine) -> Iterator[None]:
 
 
 def keep(machine: Machine, tensor: Tensor, value: float | None = None) -> None:
-    """Let the dense ``tensor`` have its own witness, or all its values if it is small. If ``value`` is given,
-    fill it with that. This is no operation of the program, so it takes no time and has no stream."""
+    """Let the dense ``tensor`` have its own tracked element, or all its values if it is small. If ``value``
+    is given, fill it with that. This is no operation of the program, so it takes no time and has no
+    stream."""
     with _on_host(machine):
         access = machine.access(tensor)
         if access.block is not None and not access.has_values:
@@ -64,14 +65,14 @@ def keep(machine: Machine, tensor: Tensor, value: float | None = None) -> None:
 
 
 def is_followed(machine: Machine, tensor: Tensor) -> bool:
-    """Return whether the values or the witness of ``tensor`` reflect all writes to it."""
+    """Return whether the values or the tracked element of ``tensor`` reflect all writes to it."""
     with machine.lock, PlainTorch():
         block = machine.access(tensor).block
         return block is None or not block.missed_writes
 
 
 def uniform(machine: Machine, access: Access) -> Tensor:
-    """Return a CPU tensor of the shape of ``access``, all of whose elements are its witness."""
+    """Return a CPU tensor of the shape of ``access``, all of whose elements are its tracked element."""
     with _on_host(machine):
         return _elements(access, 0, 1)[0].clone().expand(access.tensor.shape)
 
@@ -80,20 +81,20 @@ def is_wanted(machine: Machine, accesses: Sequence[Access]) -> bool:
     """Return whether to follow a skipped operator. Forward and backward passes keep their placeholders."""
     if machine.new_blocks is not None:
         return True
-    if in_backward() or not any(access.has_witness for access in accesses):
+    if in_backward() or not any(access.is_tracked for access in accesses):
         return False
     return not (torch.is_grad_enabled() and any(access.tensor.requires_grad for access in accesses))
 
 
 def follow_copy(machine: Machine, into: Access, out_of: Access) -> list[Action]:
-    """Return the actions that carry the witnesses along in a skipped copy."""
+    """Return the actions that carry the tracked elements along in a skipped copy."""
     target, source = into.tensor, out_of.tensor
-    crosses = machine.has_witnesses and target.is_cuda != source.is_cuda
-    if not (crosses or out_of.has_witness or into.has_witness or machine.new_blocks is not None):
+    crosses = machine.tracks_elements and target.is_cuda != source.is_cuda
+    if not (crosses or out_of.is_tracked or into.is_tracked or machine.new_blocks is not None):
         return []
     if not target.is_cuda and target.nbytes > machine.compute_bytes:  # its other pages must stay untouched
         first = target[(0,) * target.ndim]
-        return [partial(first.copy_, _elements(out_of, 0, 1)[0])] if out_of.has_witness else []
+        return [partial(first.copy_, _elements(out_of, 0, 1)[0])] if out_of.is_tracked else []
     actions = follow(machine, lambda given: given, Call((source,), {}), [target], overwrites=True)
     if into.block and out_of.block and _is_whole(out_of) and _is_whole(into):
         into.block.missed_writes += out_of.block.missed_writes
@@ -108,7 +109,7 @@ def follow(
     Those are arguments that ``function`` changes, or else its results. Call this after ``Machine.enqueue``.
     """
     lead, *others = written = [machine.access(target) for target in targets]
-    if not (lead.tensor.is_floating_point() or lead.has_witness):
+    if not (lead.tensor.is_floating_point() or lead.is_tracked):
         return []
     given = [
         machine.access(leaf) for leaf in leaves([*call.args, *call.kwargs.values()]) if torch.is_tensor(leaf)
@@ -150,7 +151,7 @@ def _runs_written(machine: Machine, target: Access, sources: list[Access] | None
             for span in spans:
                 first, end = ((at - source.tensor.data_ptr()) // span.dtype.itemsize for at in span[:2])
                 _split_off(machine, block, tensor.view(-1)[first:end])
-    # A lasting tensor is never divided, since only one witness of it reaches another replica.
+    # A lasting tensor is never divided, since only one tracked element of it reaches another replica.
     if block in (machine.new_blocks or ()) and tensor.is_contiguous() and not _inside(target):
         _split_off(machine, block, tensor)
     spans = _inside(target)
@@ -224,7 +225,7 @@ def _split_off(machine: Machine, block: Block, tensor: Tensor) -> Span:
     first, last = block.span_at(own.start), block.span_at(own.end - 1)
     if first == own:
         return own
-    block.missed_writes += first != last  # several witnesses become one
+    block.missed_writes += first != last  # several tracked elements become one
     before = first._replace(end=own.start, stored_bytes=min(first.stored_bytes, own.start - first.start))
     after = Span(own.end, last.end, last.dtype, last.dtype.itemsize)
     with _on_host(machine):

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 FOLDER: Final = Path(str(resources.files(__package__)))
 
 
-class Exhibit(NamedTuple):
+class Regression(NamedTuple):
     """A schedule ``file``, and the other ``options`` with which ``fthsdp emulate`` replays it."""
 
     name: str
@@ -17,7 +17,7 @@ class Exhibit(NamedTuple):
     options: tuple[str, ...]
 
 
-def exhibits() -> tuple[Exhibit, ...]:
+def regressions() -> tuple[Regression, ...]:
     """Return all stored regression cases, in the order of their numbers."""
     files = sorted(FOLDER.glob("*.json"))
-    return tuple(Exhibit(file.name, file, ("--config", str(file.with_suffix(".toml")))) for file in files)
+    return tuple(Regression(file.name, file, ("--config", str(file.with_suffix(".toml")))) for file in files)

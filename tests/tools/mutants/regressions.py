@@ -9,21 +9,21 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from tests.tools.emulator_regressions import exhibits
+from tests.tools.emulator_regressions import regressions
 from tests.tools.regressions import Player, files, read, violations_without
 
 
-def caught_by_exhibits(only: str = "") -> tuple[int, str, str]:
+def caught_by_regressions(only: str = "") -> tuple[int, str, str]:
     """Replay all regression schedules, or the one named ``only``, until one fails.
 
     Returns (number replayed, failure, name of the failing schedule). The last two are "" if none fails.
     """
     replays = {path.stem: partial(_played, path) for path in files()}
-    replays |= {each.file.stem: partial(_emulated, each.file, each.options) for each in exhibits()}
+    replays |= {each.file.stem: partial(_emulated, each.file, each.options) for each in regressions()}
     names = [name for name in replays if only in ("", name)]
     for shown, name in enumerate(names, 1):
         if wrong := replays[name]():
-            return shown, f"exhibit {name}: {wrong}", name
+            return shown, f"regression {name}: {wrong}", name
     return len(names), "", ""
 
 
