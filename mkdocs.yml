@@ -27,62 +27,34 @@ validation:
 nav:
   - Start: README.md
   - Tutorial: docs/tutorial.md
-  - Guides:
-      - Run an unchanged script: docs/guides/unchanged-script.md
-      - Convert a script: docs/guides/convert.md
-      - Hugging Face: docs/guides/hugging-face.md
-      - First hour on a GPU host: docs/guides/gpu-host.md
-      - Slurm and Kubernetes: docs/guides/cluster.md
-      - Checkpoints and preemption: docs/guides/checkpoints.md
-      - Monitoring and hangs: docs/guides/monitor.md
-      - Memory fit: docs/guides/memory.md
-      - Crash test: docs/guides/crash-test.md
-      - Scale validation: docs/guides/scale.md
-      - Troubleshooting: docs/guides/troubleshooting.md
-      - From torchrun or torchft: docs/guides/equivalents.md
-  - Limits: docs/limits.md
-  - Versions of torch: docs/torch-versions.md
-  - Reference:
+  - Manual:
       - Scripts:
+          - docs/unchanged-script.md
+          - docs/convert.md
           - docs/train.md
-          - docs/phases.md
           - docs/data.md
           - docs/frameworks.md
-          - docs/adapters.md
-          - docs/layouts.md
-          - docs/batch.md
-          - docs/shrink.md
           - examples/README.md
       - Jobs:
-          - docs/alone.md
-          - docs/launch.md
-          - docs/hosts.md
-          - docs/ftar.md
+          - docs/gpus.md
+          - docs/cluster.md
+          - docs/checkpoints.md
           - docs/operate.md
-          - docs/steer.md
-          - docs/resume.md
-          - docs/outages.md
       - Tests and forecasts:
-          - docs/rehearse.md
-          - docs/scale.md
-          - docs/step-time.md
-          - docs/crashtest.md
-          - docs/validate.md
-          - docs/failure-logs.md
-          - docs/emulate.md
-          - docs/schedules.md
-      - Interfaces:
-          - docs/api.md
-          - docs/variables.md
-          - docs/timeouts.md
+          - docs/dry-runs.md
+          - docs/crash-test.md
+          - docs/forecasts.md
           - docs/guarantees.md
           - docs/backends.md
-      - Appendices:
-          - docs/commands.md
-          - docs/settings.md
-          - docs/job-file.md
-          - docs/fault-kinds.md
-          - CHANGELOG.md
+  - Limits: docs/limits.md
+  - Reference:
+      - docs/api.md
+      - docs/commands.md
+      - docs/settings.md
+      - docs/variables.md
+      - docs/job-file.md
+      - docs/fault-kinds.md
+      - CHANGELOG.md
   - Measurements:
       - docs/results.md
       - benchmarks/paper.md

@@ -288,6 +288,8 @@ MAKERS: dict[str, Callable[..., str]] = {
     "commands": reference.commands,
     "variables": reference.variables,
 }
+# The pages that consist of generated blocks.
+APPENDICES = ("api.md", "variables.md", "commands.md", "settings.md", "job-file.md", "fault-kinds.md")
 
 
 def pages() -> list[Path]:

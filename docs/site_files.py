@@ -34,8 +34,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Return the page with its generated blocks made anew. The search lists guides before the reference."""
-    if page.file.src_uri.startswith("docs/guides/"):
+    """Return the page with its generated blocks made anew. The search lists the written manual first."""
+    if page.file.src_uri.startswith("docs/") and Path(page.file.src_uri).name not in DIAGRAMS["APPENDICES"]:
         page.meta["search"] = {"boost": 4}
     if page.is_homepage:
         page.meta["hide"] = ["navigation"]  # it would list only this page

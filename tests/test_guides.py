@@ -22,20 +22,20 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent
 TERMS = {
-    "two-phase commit": "scale",
-    "MTBF": "scale",
+    "two-phase commit": "dry-runs",
+    "MTBF": "forecasts",
     "preemption": "checkpoints",
     "async checkpoint": "checkpoints",
     "loss spike": "checkpoints",
     "quorum": "cluster",
     "sbatch": "cluster",
-    "OOM": "memory",
+    "OOM": "dry-runs",
     "gradient accumulation": "convert",
     "gradient clipping": "convert",
     "RNG": "convert",
     "export weights": "checkpoints",
-    "NCCL timeout": "monitor",
-    "LoRA": "hugging-face",
+    "NCCL timeout": "operate",
+    "LoRA": "frameworks",
     "fault injection": "crash-test",
 }
 # It types each term into the manual's search, and posts the first result of each.
@@ -82,11 +82,11 @@ def test_the_first_search_result_for_a_usual_term_is_its_guide(tmp_path):
                 first = posted.get(timeout=300)
         finally:
             server.shutdown()
-    assert first == {term: f"/docs/guides/{guide}.html" for term, guide in TERMS.items()}
+    assert first == {term: f"/docs/{guide}.html" for term, guide in TERMS.items()}
 
 
 def _blocks(guide, kind):
-    text = (ROOT / f"docs/guides/{guide}.md").read_text(encoding="utf-8")
+    text = (ROOT / f"docs/{guide}.md").read_text(encoding="utf-8")
     return re.findall(rf"^```{kind}\n(.*?)^```$", text, re.M | re.S)
 
 

@@ -15,7 +15,7 @@ from faultinject import KINDS, AnyFault, JobShape, Schedule, dump, dumps, kind_o
 from faultinject.vocabulary import Crash, Partition, Pause, Phase, Slow, StoreAway, Zombie
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "schedules.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/crash-test.md").read_text(encoding="utf-8")
 EXAMPLES = [
     json.loads(line) for line in Path(__file__).with_name("every_kind.jsonl").read_text().splitlines()
 ]

@@ -65,7 +65,7 @@ def torchrun_on_the_path(monkeypatch):
 
 
 def script_of(guide):
-    return re.search(r"```python\n(.*?)```", (ROOT / "docs/guides" / guide).read_text(), re.S)[1]
+    return re.search(r"```python\n(.*?)```", (ROOT / "docs" / guide).read_text(), re.S)[1]
 
 
 @pytest.mark.parametrize(
