@@ -13,7 +13,7 @@ from emulator.forecast.job import PlannedJob, Section
 from emulator.forecast.quantities import kind_of
 
 TITLE = """\
-This page lists every key that [`fthsdp validate`](validate.md) reads.
+This page lists every key that [`fthsdp validate`](forecasts.md) reads.
 
 A bare number has the unit that its key ends with. If the value has a unit, the key may leave its own out, as
 in `mtbf: 18 min` or `hbm: 80 GB`. You may write counts as `405B` and shares as `94%`. Where a key has several

@@ -21,13 +21,13 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             REQUIRED,
             "The job's shared secret, of at least 16 characters. A launcher on one machine makes its own.",
         ),
-        "FTHSDP_STORE": (REQUIRED, "The address of the [consensus store](launch.md#stores)."),
+        "FTHSDP_STORE": (REQUIRED, "The address of the [consensus store](cluster.md#stores)."),
         "FTHSDP_REPLICA": (REQUIRED, "The number of this process's replica, from 0."),
         "FTHSDP_REPLICAS": (REQUIRED, "The number of replicas in the job."),
         "FTHSDP_JOB": ("the Trainer's `job=`", "The job's name, which separates jobs in one store."),
         "FTHSDP_JOB_ID": (
             "from token, name and store",
-            "Tells [jobs that share checkpoints](resume.md#several-jobs-in-one-place) apart.",
+            "Tells [jobs that share checkpoints](checkpoints.md#several-jobs-in-one-place) apart.",
         ),
         "FTHSDP_INTERFACE": (
             "the route to the store",
@@ -35,7 +35,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_PLACE": (
             "",
-            "Where the replica lies, as `east.rack-7`. It [orders the ring](hosts.md#order-of-the-ring).",
+            "Where the replica lies, as `east.rack-7`. It [orders the ring](cluster.md#order-of-the-ring).",
         ),
         "FTHSDP_LIFE": ("the store is asked", "How often this replica was started before."),
         "FTHSDP_CHECKPOINTS": (
@@ -57,32 +57,33 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
             "A last save may stand still for this long. "
             "The warm process gets at least the default for its imports. With 0 it waits for ever.",
         ),
-        "FTHSDP_HOST": ("the host name", "The name under which a node's machine has its [record](hosts.md)."),
+        "FTHSDP_HOST": ("the host name", "A node's name in its host's [record](cluster.md#bad-hosts)."),
         "FTHSDP_BIND": (
             "`numa`",
-            "With `off`, ranks are not [bound](hosts.md#placement) to their GPU's cores.",
+            "With `off`, ranks are not [bound](cluster.md#placement) to their GPU's cores.",
         ),
         "FTHSDP_MOCK_GPU": (
             "",
-            "A launcher and its nodes [do a dry run](rehearse.md#dry-runs-on-several-hosts) on these mock "
+            "A launcher and its nodes [do a dry run](dry-runs.md#dry-runs-on-several-hosts) on these mock "
             "GPUs, such as `h100:8`.",
         ),
         "FTHSDP_PRELOAD": (
             "",
-            "Further packages that a [warm process](launch.md#quick-restarts) may import. `off` uses none.",
+            "Further packages that a [warm process](cluster.md#quick-restarts) may import. `off` uses none.",
         ),
         "FTHSDP_COMPILE_CACHE_MB": (
             f"`{limits.COMPILE_CACHE_MB:g}`",
-            "The most that a spare copies of [compile caches](launch.md#keep-compile-caches-warm). 0 is off.",
+            "The most that a spare copies of [compile caches](cluster.md#keep-compile-caches-warm). "
+            "0 is off.",
         ),
         "FTHSDP_SUMS": (
-            "`ring` on CPUs, [chosen](ftar.md#which-all-reduce-a-job-uses) on GPUs",
+            "`ring` on CPUs, [chosen](gpus.md#which-all-reduce-a-job-uses) on GPUs",
             "The all-reduce between replicas: `ring`, `ftar`, `nccl` or a [plug-in](backends.md).",
         ),
         "FTHSDP_FTAR_DIRECT": (
             "0",
             "`1` lets a neighbour write reduced gradients in place on a GPU, which saves a copy and costs 8 "
-            "bytes a parameter ([FTAR](ftar.md#memory)).",
+            "bytes a parameter ([FTAR](gpus.md#memory)).",
         ),
         "FTHSDP_FTAR_READS": (
             "1 with RDMA",
@@ -92,7 +93,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "FTHSDP_NCCL_OVERLAP": (
             "0",
             "`1` lets `nccl` sums run beside the backward pass, at the risk of a "
-            "[deadlock](ftar.md#collective-libraries).",
+            "[deadlock](gpus.md#collective-libraries).",
         ),
         "FTHSDP_NIXL_BACKEND": (
             "ucx",
@@ -100,7 +101,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "FTHSDP_FTAR_LOOP": (
             "",
-            "`python` selects the slow reference loop of [FTAR](ftar.md). `native` forbids falling back "
+            "`python` selects the slow reference loop of [FTAR](gpus.md). `native` forbids falling back "
             "to it on CPUs.",
         ),
         "FTHSDP_OPEN_TCPSTORE": (

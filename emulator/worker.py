@@ -1,4 +1,4 @@
-"""``torchrun -m emulator.worker``: one worker of an emulated job (docs/emulate.md)."""
+"""``torchrun -m emulator.worker``: one worker of an emulated job (docs/forecasts.md)."""
 
 from fthsdp.commands.worker import main
 

@@ -1,4 +1,4 @@
-"""A small sharded model for a run with thousands of ranks (docs/scale.md). It uses a GPU if there is one.
+"""A small sharded model for a run with thousands of ranks (docs/dry-runs.md). It uses a GPU if there is one.
 
 fthsdp run --mock-gpu h100:8 --replicas 2 --ranks 1024 --random-faults 2 -- examples/at_scale.py
 """

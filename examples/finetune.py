@@ -1,6 +1,6 @@
 """Fine-tunes a causal language model with transformers' Trainer. It knows nothing of fthsdp.
 
-Its tokens are random, because only their number matters for memory and time: see docs/guides/memory.md.
+Its tokens are random, because only their number matters for memory and time: see docs/dry-runs.md.
 """
 
 import argparse

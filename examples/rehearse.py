@@ -1,4 +1,4 @@
-"""A CUDA training job with a choice of planted mistakes, for ``fthsdp run`` to find (docs/rehearse.md).
+"""A CUDA training job with a choice of planted mistakes, for ``fthsdp run`` to find (docs/dry-runs.md).
 
 fthsdp run --mock-gpu h100:2 --replicas 2 -- examples/rehearse.py --mistake event
 """

@@ -1,4 +1,4 @@
-"""A transformer whose replica trains on when it loses a GPU (docs/shrink.md).
+"""A transformer whose replica trains on when it loses a GPU (docs/cluster.md).
 
     fthsdp launch --replicas 2 --ranks 4 --on-gpu-loss shrink -- examples/shrink.py --mesh tp=-1
 

@@ -127,7 +127,7 @@ def main():
     parser.add_argument("--audit", action="store_true", help="write what the checker needs")
     parser.add_argument("--checkpoint-every", type=int, default=0, help="steps; 0: no checkpoints")
     parser.add_argument("--save", help="file for the parameters of rank 0 at the end")
-    parser.add_argument("--timeouts", help="seconds, as in chunk=1.5,round=6 (docs/timeouts.md)")
+    parser.add_argument("--timeouts", help="seconds, as in chunk=1.5,round=6 (docs/settings.md)")
     arguments = parser.parse_args()
     size = job_size()  # (ft)
     ranks = size.data_ranks // size.replicas

@@ -24,7 +24,7 @@ MAX_FAULTS = 100_000
 
 
 class Schedule(msgspec.Struct, frozen=True, kw_only=True):
-    """Lists the faults of a run. Those due together strike in the listed order (``docs/schedules.md``).
+    """Lists the faults of a run. Those due together strike in the listed order (``docs/crash-test.md``).
 
     The optional ``job`` is the shape of the job that the schedule was written for. A run validates the faults
     against its own shape instead.

@@ -67,8 +67,8 @@ rank that is restarted at once and loads its own checkpoint.
 
 A read is retried for 16 s. In a longer outage one replica can fail while another outlasts it. The first one's
 host then goes behind the spares, as for a broken mount, and the table counts it as blamed. After a second
-failure from the same [candidate](../../docs/outages.md#the-last-replica-saves), a job trains its steps again.
-The table counts them as lost, although the job saves them before it ends.
+failure from the same [candidate](../../docs/checkpoints.md#the-last-replica-saves), a job trains its steps
+again. The table counts them as lost, although the job saves them before it ends.
 
 Made by `python -m benchmarks.cluster.common_causes --torchft-python PATH --write`,
 with {machine()}.

@@ -7,7 +7,7 @@ kubernetes   the commands of the pods on such hosts, without Kubernetes; the lau
 ray          a real Ray on such hosts; the lost host returns as the spare, and a second one is lost
 
 The examples are shrunk to two replicas of two nodes and one spare, and train a small model without GPUs.
-With --rehearse, Slurm and Ray run examples/rehearse.py on mock GPUs instead (docs/rehearse.md).
+With --rehearse, Slurm and Ray run examples/rehearse.py on mock GPUs instead (docs/dry-runs.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Emulated: what a constant batch costs, and how stragglers and faulty GPUs are found (docs/batch.md).
+"""Emulated: what a constant batch costs, and how stragglers and faulty GPUs are found (docs/train.md).
 
     python benchmarks/forecasts/batch.py [cost] [stragglers] [faulty] [flips] [day]
 

@@ -3,7 +3,7 @@
     python benchmarks/ftar/recovery.py                      a table
     python benchmarks/ftar/recovery.py --members 4 --mib 16 --json
 
-Members are processes on nixl (docs/ftar.md). One of them strikes itself, in each phase of a
+Members are processes on nixl (docs/gpus.md). One of them strikes itself, in each phase of a
 round in turn; then a new life of it joins, and so on. So the others change members twice for each strike, and
 what they hold is counted: a leak would grow. Times of all processes are of one clock. Who is stopped is found
 by its silence, so times count from when the first of the others has noticed.

@@ -27,7 +27,7 @@ from tests.tools.mutants.table import ROOT, Mutant, mutants
 TABLE = {mutant.name: mutant for mutant in mutants("guarantees_blind.toml")}
 UNCHANGED = "unchanged"
 PYTEST = "pytest -x -p no:cacheprovider --hypothesis-seed 0"
-GUIDE = "--mock-gpu h100:8 --replicas 3 --ranks 256 --random-faults 2"  # docs/guides/scale.md
+GUIDE = "--mock-gpu h100:8 --replicas 3 --ranks 256 --random-faults 2"  # docs/dry-runs.md
 # The suites of stores and all-reduces run none of the changed code. The simulator gets the histories of its
 # default minute on an idle core, so that a busy machine gives the same result.
 TOOLS = {

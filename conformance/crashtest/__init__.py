@@ -1,6 +1,6 @@
 """``fthsdp crashtest``: breaks an unchanged training job and says whether it still trained the same.
 
-The files, in the order in which a test passes through them (docs/crashtest.md):
+The files, in the order in which a test passes through them (docs/crash-test.md):
 
     session      runs the job undisturbed, then each case, and shrinks the failures
     faults       sweeps and draws cases from the points that the undisturbed job has reached

@@ -28,7 +28,7 @@ def verdict_of(report: Report, error: str) -> str:
 
 
 def as_json(report: Report, error: str = "") -> str:
-    """Return all that the report knows. docs/crashtest.md describes the keys."""
+    """Return all that the report knows. docs/crash-test.md describes the keys."""
     lines = {
         aspect.value: {
             "status": report.status(aspect),

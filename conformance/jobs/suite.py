@@ -1,4 +1,4 @@
-"""Tests an adapter that trains a framework through ``fthsdp.Job`` (docs/adapters.md).
+"""Tests an adapter that trains a framework through ``fthsdp.Job`` (docs/frameworks.md).
 
     class TestMine(JobConformance):
         @pytest.fixture

@@ -1,4 +1,4 @@
-"""What the pytest fixture ``dry_run`` gives a test (docs/scale.md)."""
+"""What the pytest fixture ``dry_run`` gives a test (docs/dry-runs.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests a training script with the whole runtime, on mock GPUs and several nodes (docs/scale.md).
+"""Tests a training script with the whole runtime, on mock GPUs and several nodes (docs/dry-runs.md).
 
 class TestMine(ScaleConformance):
     @pytest.fixture

@@ -1,1 +1,1 @@
-"""Implements ``fthsdp run``, which runs a training script on mock GPUs with faults (docs/rehearse.md)."""
+"""Implements ``fthsdp run``, which runs a training script on mock GPUs with faults (docs/dry-runs.md)."""

@@ -1,4 +1,4 @@
-"""Lets the runtime's FTAR back end run on mock GPUs (docs/rehearse.md).
+"""Lets the runtime's FTAR back end run on mock GPUs (docs/dry-runs.md).
 
 The communicator, the polling loop, the flags, the slots and nixl's one-sided writes are those of a real job.
 There are two differences. A CPU thread replaces the GPU kernel, and uses the same queue and flags. And the

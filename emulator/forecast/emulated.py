@@ -39,7 +39,7 @@ from .sizes import sizes, traffic_bytes
 RANKS = 2
 HANG_CAUSE = "NCCL time-out"
 HOST_CAUSES = ("host maintenance", "kernel", "reboot")
-SILENT_NODE_S = 10.0  # The launcher gives a node up after this time (docs/launch.md).
+SILENT_NODE_S = 10.0  # The launcher gives a node up after this time (docs/cluster.md).
 LEAD_STEPS = 3  # A run trains this many steps before the logged or rare failure that it begins with.
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # Its multiples spread any number of seeds evenly over a log.
 ROOM_GIB = 64.0  # of a mock GPU beside the state: whether the real one has room is judged by ``capacity.py``

@@ -120,7 +120,7 @@ class Layout(Section, frozen=True, kw_only=True):
 
 
 class Runtime(Section, frozen=True, kw_only=True):
-    """This section has the settings of the [runtime](timeouts.md).
+    """This section has the settings of the [runtime](settings.md#timeouts).
 
     catch_up:            A recovering replica sends `zeros`, as on GPUs, or is sent the gradients (`tap`).
     gradient_retention:  Gradients wait in this memory for a retry of their step.
@@ -165,7 +165,7 @@ TraceTimes = Literal[
 
 
 class Failures(Section, frozen=True, kw_only=True):
-    """Failures are drawn from the published table of causes, or replayed from a [log](failure-logs.md).
+    """Failures are drawn from the published causes, or replayed from a [log](forecasts.md#failure-logs).
 
     mtbf_minutes:     The whole job fails this often. The default is the published rate for its size.
     restart_seconds:  A failed replica is ready again after this time. The default depends on the job's size.
@@ -247,7 +247,7 @@ class Planned(Section, frozen=True, kw_only=True):
 
 
 class Shrink(Section, frozen=True, kw_only=True):
-    """This section says how replicas [shrink](shrink.md).
+    """This section says how replicas [shrink](cluster.md#train-on-when-a-gpu-is-lost).
 
     by:               A replica leaves out the broken GPU's whole domain, or only that GPU. The runtime
                       can do the latter only if the replica is a single domain.

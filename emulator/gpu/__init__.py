@@ -1,4 +1,4 @@
-"""Mock GPUs: torch's ``cuda`` device on a machine that has none (docs/rehearse.md)."""
+"""Mock GPUs: torch's ``cuda`` device on a machine that has none (docs/dry-runs.md)."""
 
 from __future__ import annotations
 

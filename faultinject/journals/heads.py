@@ -28,7 +28,8 @@ Numbered = Iterator[tuple[int, Entry]]  # entries with the numbers of their runs
 
 class _Runs:
     """Converts changes of the head to log entries, numbered by the run (launch) of the job. Only the latest
-    run can be checked against the configuration, since earlier ones had other settings (docs/resume.md)."""
+    run can be checked against the configuration, since earlier ones had other settings
+    (docs/checkpoints.md)."""
 
     def __init__(self) -> None:
         self._log = HeadLog(lists_checkpoints=True)

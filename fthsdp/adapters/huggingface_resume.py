@@ -1,4 +1,4 @@
-"""Resumes a job from what ``resume_from_checkpoint`` names (docs/alone.md).
+"""Resumes a job from what ``resume_from_checkpoint`` names (docs/frameworks.md).
 
 The ``trainer_state.json`` of each ``checkpoint-N`` names the job that wrote it. That job's own checkpoints
 continue it bitwise identically. If they are gone, a new job begins with the files in ``checkpoint-N``.

@@ -1,4 +1,4 @@
-"""``fthsdp tell``: sends an operator's command, such as save or stop, to a job (docs/steer.md)."""
+"""``fthsdp tell``: sends an operator's command, such as save or stop, to a job (docs/operate.md)."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""``fthsdp doctor``: checks one or two hosts before a job (docs/launch.md)."""
+"""``fthsdp doctor``: checks one or two hosts before a job (docs/gpus.md)."""

@@ -1,1 +1,1 @@
-"""Holds what differs between the supported versions of torch (docs/torch-versions.md)."""
+"""Holds what differs between the supported versions of torch (docs/gpus.md)."""

@@ -1,4 +1,4 @@
-"""Cancels an operator's stop order from an earlier launch, so that the job can continue (docs/steer.md)."""
+"""Cancels an operator's stop order from an earlier launch, so that the job can continue (docs/operate.md)."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Stores the rules by which a replica may continue on fewer GPUs. The ``Trainer`` writes them to a file, and
-the launcher reads them (docs/shrink.md)."""
+the launcher reads them (docs/cluster.md)."""
 
 from __future__ import annotations
 

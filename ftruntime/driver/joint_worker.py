@@ -1,4 +1,4 @@
-"""Lets one training thread serve several positions, in a replica that runs on fewer GPUs (docs/shrink.md).
+"""Lets one training thread serve several positions, in a replica that runs on fewer GPUs (docs/cluster.md).
 
 Each position's driver queues the same gradient computations and state changes in the same order. Such a task
 runs once all drivers of the process have queued it. Other tasks, such as a watchdog's probe, run at once.

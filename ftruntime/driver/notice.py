@@ -1,5 +1,5 @@
 """Treats SIGTERM and similar signals as a *notice*: a scheduler's warning before it kills
-(docs/launch.md)."""
+(docs/cluster.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lets a failing rank tell its launcher where it failed and with which kind of error (docs/launch.md).
+"""Lets a failing rank tell its launcher where it failed and with which kind of error (docs/cluster.md).
 
 The launcher names a file in ``FTHSDP_FAILURE_FILE``. The rank writes a record there before it exits, and the
 launcher, or the node that started the rank, reads it after the exit.

@@ -1,4 +1,4 @@
-"""Finds out whether a GPU is broken (docs/hosts.md).
+"""Finds out whether a GPU is broken (docs/cluster.md).
 
 A rank asks CUDA for the error code of its context. A rank that hangs or aborts cannot, so the process that
 started it listens to NVML. The text of the rank's errors is the fallback for both.

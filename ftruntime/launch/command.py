@@ -171,7 +171,7 @@ def launch(**options: Any) -> int:
     """Run a training job and restart the replicas that fail. SIGTERM or Ctrl-C saves its state.
 
     torchrun's options and PET_ variables work too. The script of one replica
-    needs no change (docs/guides/unchanged-script.md).
+    needs no change (docs/unchanged-script.md).
 
     Exit status: 0 trained to the end; 1 failed, or interrupted with its last step saved; 2 bad input;
     3 ended or interrupted, but its last step could not be saved.

@@ -1,5 +1,5 @@
 """Runs one launched job: its folder, its store, and its replicas on this machine or on nodes
-(docs/launch.md)."""
+(docs/cluster.md)."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ PRINTERS: Final = {"info": inform, "warning": say, "error": say_error}
 REVIEW_S: Final = 1.0  # interval between checks whether the job can go on
 UNLIKE_TORCHRUN: Final = (
     "unlike torchrun, the launcher restarts a script that resumes, ends one that is idle, and kills what a "
-    "failed one has started; docs/guides/unchanged-script.md in fthsdp's sources lists all differences"
+    "failed one has started; docs/unchanged-script.md in fthsdp's sources lists all differences"
 )
 
 

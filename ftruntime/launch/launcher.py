@@ -1,4 +1,4 @@
-"""Starts replicas, notices when they fail, and restarts them (docs/launch.md).
+"""Starts replicas, notices when they fail, and restarts them (docs/cluster.md).
 
 Facts come from the hosts and the store, and go into the ``JobView``. The rules decide, and this file carries
 their decisions out. The methods stand in the order of a life:

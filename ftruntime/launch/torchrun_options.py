@@ -1,4 +1,4 @@
-"""Translates a torchrun line into options of ``fthsdp launch`` (docs/guides/unchanged-script.md).
+"""Translates a torchrun line into options of ``fthsdp launch`` (docs/unchanged-script.md).
 
 torch's own parser reads the line and the ``PET_`` variables. It is imported only for such a line.
 """

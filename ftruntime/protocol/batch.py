@@ -1,4 +1,4 @@
-"""Which contributor trains which samples of a step (docs/batch.md).
+"""Which contributor trains which samples of a step (docs/train.md).
 
     batch      samples of a step                     when a replica is missing
     ---------  ------------------------------------  -----------------------------------------

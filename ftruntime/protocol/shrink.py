@@ -1,4 +1,4 @@
-"""Describes a *shrunk* replica, which goes on training after losing some of its GPUs (docs/shrink.md).
+"""Describes a *shrunk* replica, which goes on training after losing some of its GPUs (docs/cluster.md).
 
 A position is a fixed range of the parameters, with its ring and its place in the tree of votes. A shrunk
 replica still runs every position, so some of its processes own several. Other replicas notice only that plans

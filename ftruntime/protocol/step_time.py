@@ -1,4 +1,4 @@
-"""Lengthens the timeouts of a job whose steps are long (docs/timeouts.md).
+"""Lengthens the timeouts of a job whose steps are long (docs/settings.md).
 
 A leader publishes the duration of its steps in its record, but only if they are long, so most jobs write
 nothing. A restarted replica goes by the records of the others.

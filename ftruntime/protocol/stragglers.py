@@ -1,4 +1,4 @@
-"""Which replicas are slow, and what plans do about it (docs/batch.md). Safety never depends on it.
+"""Which replicas are slow, and what plans do about it (docs/operate.md). Safety never depends on it.
 
 stragglers  a slow replica
 ----------  ---------------------------------------------------------------------------------

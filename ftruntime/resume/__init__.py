@@ -1,1 +1,1 @@
-"""Chooses the job that a start continues. ``table.py`` has the rules (docs/resume.md)."""
+"""Chooses the job that a start continues. ``table.py`` has the rules (docs/checkpoints.md)."""

@@ -1,4 +1,4 @@
-"""Chooses the checkpoint with which the job in a launcher's folder begins (docs/resume.md)."""
+"""Chooses the checkpoint with which the job in a launcher's folder begins (docs/checkpoints.md)."""
 
 from __future__ import annotations
 

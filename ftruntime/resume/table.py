@@ -1,4 +1,4 @@
-"""The one table that says what a start does with a stored job. docs/resume.md shows it, with these numbers.
+"""The one table that says what a start does with a stored job. docs/checkpoints.md has the same rows.
 
 An *experiment* is a command with its source files and settings. The table keeps two promises: no start takes
 another experiment's state unless the user has named it, and no interrupted job begins anew beside its

@@ -30,7 +30,7 @@ ARGUMENT_OF: Final = {
 
 
 class Config(TypedDict, total=False):
-    """Settings for ``Trainer(config=...)``. docs/resume.md says which of them replicas must share.
+    """Settings for ``Trainer(config=...)``. docs/settings.md says which of them replicas must share.
 
     The other fields of ``JobConfig`` are accepted too, unless an argument of the Trainer sets them.
 

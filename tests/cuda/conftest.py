@@ -31,7 +31,7 @@ def gpu(request):
 def require_gpus(request, count):
     """Skip the test without so many GPUs. If ``-k`` has asked for them, fail, or pytest would exit with 0."""
     if (found := torch.cuda.device_count()) < count:
-        reason = f"it needs {count} of this host's GPUs, and torch finds {found} (docs/guides/gpu-host.md)"
+        reason = f"it needs {count} of this host's GPUs, and torch finds {found} (docs/gpus.md)"
         if request.param in request.config.option.keyword:
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)

@@ -40,7 +40,7 @@ for x in ROWS.cuda().split([8 * count for count in ACCUMULATION]):
     optimizer.zero_grad()
 
 if sys.argv[1] == "compiled":
-    guide = (Path(__file__).parents[2] / "docs/guides/convert.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs/convert.md").read_text()
     exec(re.search(r"^model\.compile\(mode=.*", guide, re.M)[0])
 else:
     model = torch.cuda.make_graphed_callables(model, (ROWS[:8].cuda(),))

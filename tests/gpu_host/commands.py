@@ -1,4 +1,4 @@
-"""Runs the test commands of docs/guides/gpu-host.md verbatim, on hosts that seem to have eight GPUs.
+"""Runs the test commands of docs/gpus.md verbatim, on hosts that seem to have eight GPUs.
 
 ``.ci/full gpu_host`` runs this file. The commands are not told that their GPUs are mocks or the stand-in.
 """
@@ -15,7 +15,7 @@ import pytest
 from tests.cuda.stand_in import build
 from tests.processes import ROOT
 
-PAGE = (ROOT / "docs/guides/gpu-host.md").read_text()
+PAGE = (ROOT / "docs/gpus.md").read_text()
 COMMANDS = {name: line for line, name in re.findall(r"^\| `(pytest [^`]*-k (\w+)[^`]*)`", PAGE, re.M)}
 # Only these may be skipped. The README of FTAR names them, with the reasons.
 CANNOT_RUN = re.compile(

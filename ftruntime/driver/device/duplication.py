@@ -1,5 +1,5 @@
 """Compares two computations of one step, to find a transient error before its gradient is sent
-(docs/batch.md)."""
+(docs/train.md)."""
 
 from __future__ import annotations
 

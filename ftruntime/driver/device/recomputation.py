@@ -1,4 +1,4 @@
-"""Checksums the gradients of a microbatch that is computed again to check another replica (docs/batch.md)."""
+"""Checksums the gradients of a microbatch that is computed again to check another replica (docs/train.md)."""
 
 from __future__ import annotations
 

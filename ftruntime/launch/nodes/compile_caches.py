@@ -1,5 +1,5 @@
 """Copies the caches of Inductor and Triton from a host that trains to a spare, so that the spare's first step
-need not compile (docs/launch.md).
+need not compile (docs/cluster.md).
 
 The spare asks for a listing, and then for the files that it lacks, piece by piece. A copy may end at any
 moment: each file appears whole, and none is replaced. The disk is only touched off the node's loop.

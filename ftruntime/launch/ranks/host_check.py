@@ -1,4 +1,4 @@
-"""Runs a site's own check of this host, without blocking the node's loop (docs/hosts.md)."""
+"""Runs a site's own check of this host, without blocking the node's loop (docs/cluster.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Turns termination signals from users, terminals and schedulers into a graceful stop (docs/launch.md)."""
+"""Turns termination signals from users, terminals and schedulers into a graceful stop (docs/cluster.md)."""
 
 from __future__ import annotations
 

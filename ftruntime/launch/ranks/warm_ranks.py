@@ -1,4 +1,4 @@
-"""Starts the ranks of one host from a warm process, which has imported their libraries (docs/launch.md).
+"""Starts the ranks of one host from a warm process, which has imported their libraries (docs/cluster.md).
 
 Before each life the script is searched again, and the warm process (``warm_server.py``) compares the files
 that it has imported with those on disk. If anything has changed, a new one takes its place. A script whose

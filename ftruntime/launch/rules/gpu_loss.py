@@ -1,4 +1,4 @@
-"""Tracks lost GPUs for ``--on-gpu-loss shrink``, and the ranks that can run without them (docs/shrink.md).
+"""Tracks lost GPUs for ``--on-gpu-loss shrink``, and the ranks that can run without them (docs/cluster.md).
 
     event                                      reaction
     -----------------------------------------  ------------------------------------------------------

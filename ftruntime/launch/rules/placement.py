@@ -1,4 +1,4 @@
-"""Chooses the hosts of a replica from the network's topology (docs/hosts.md). It does no I/O.
+"""Chooses the hosts of a replica from the network's topology (docs/cluster.md). It does no I/O.
 
 A *place* is a path of ever smaller domains, such as ``("building-1", "rack-7")``. A host without a label has
 the empty place, so such hosts form no domain of their own. A *seat* is here a host's index in its replica.

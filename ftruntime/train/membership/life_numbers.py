@@ -1,4 +1,4 @@
-"""Numbers the lives of a replica that torchrun starts (docs/launch.md).
+"""Numbers the lives of a replica that torchrun starts (docs/cluster.md).
 
 torchrun's restart count differs between the nodes of a replica, and begins at 0 on a node that was replaced.
 So rank 0 asks the job's store for the number and passes it to the other ranks through torchrun's store.

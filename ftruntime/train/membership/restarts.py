@@ -1,4 +1,4 @@
-"""Gathers the facts by which a job without a launcher is told from others, and notes them (docs/alone.md).
+"""Gathers and notes the facts that tell a job without a launcher from others (docs/checkpoints.md).
 
 A start is a *restart* if something that outlives its processes has run the job before: a torchrun agent, or
 a Slurm job. ``resume/alone.py`` decides which job it continues. Nothing is written until ``record``.

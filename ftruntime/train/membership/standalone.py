@@ -1,5 +1,5 @@
 """Runs a script that was started without a launcher as a job of one replica, with a store in its own
-process (docs/alone.md)."""
+process (docs/checkpoints.md)."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@
     pp         equal              (each stage has its own parameters)
 
 Meshes are compared by the ranks that they contain, so a parameter may be on any slice or reshaping of the
-replica's mesh (docs/layouts.md).
+replica's mesh (docs/train.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds a change of the model that only the main rank makes between two phases (docs/phases.md).
+"""Finds a change of the model that only the main rank makes between two phases (docs/train.md).
 
 Every process restarts for the next phase, and then none is the main rank of the ended one, so that change
 would be lost. The main rank notes which parameters it has changed, and the others compare theirs.

@@ -1,4 +1,4 @@
-"""Leads a starting process into its job by ``find``, ``decide`` and ``load`` (docs/resume.md). Then
+"""Leads a starting process into its job by ``find``, ``decide`` and ``load`` (docs/checkpoints.md). Then
 ``record`` writes, once the data and the state are known and nothing can refuse the start."""
 
 from __future__ import annotations

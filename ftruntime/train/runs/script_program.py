@@ -1,4 +1,5 @@
-"""Describes a script's code, data and initial weights, and compares them with a job's (docs/resume.md)."""
+"""Describes a script's code, data and initial weights, and compares them with a job's
+(docs/checkpoints.md)."""
 
 from __future__ import annotations
 

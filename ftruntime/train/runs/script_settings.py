@@ -1,4 +1,4 @@
-"""Records a script's hyperparameters, so that edited values override a checkpoint's (docs/resume.md).
+"""Records a script's hyperparameters, so that edited values override a checkpoint's (docs/checkpoints.md).
 
 A checkpoint holds rates, weight decay and the state of schedulers, and loading it overwrites the script's
 values. That is right for a value that training has changed, and wrong for one that the user has edited. The

@@ -1,4 +1,4 @@
-"""Lets a replica train on with fewer GPUs than it has ring positions (docs/shrink.md).
+"""Lets a replica train on with fewer GPUs than it has ring positions (docs/cluster.md).
 
 The script builds its model on the smaller mesh, and the loop body computes with that model. The training
 state keeps the layout of a *whole* replica, one that has all of its GPUs: each process holds *master* shards

@@ -50,7 +50,7 @@ class Padding(NamedTuple):
 
 
 class Padded(ParallelStyle):
-    """A tensor-parallel style whose layer also fits a group that has lost a GPU (docs/shrink.md).
+    """A tensor-parallel style whose layer also fits a group that has lost a GPU (docs/cluster.md).
 
     ``style`` is a ``ColwiseParallel`` or a ``RowwiseParallel``. For all four projections of attention,
     ``heads`` is the number of key-value heads. In a replica with all its GPUs, this only applies ``style``.

@@ -54,7 +54,7 @@ def plant(mistake, folder):
     (folder / "train.py").write_text(script)
 
 
-@pytest.fixture(params=["README.md", "docs/guides/crash-test.md", "docs/scale.md"])
+@pytest.fixture(params=["README.md", "docs/crash-test.md", "docs/dry-runs.md"])
 def in_ci(request):
     """Return a function that runs a page's property test with ``fixture``, under Hypothesis's CI profile."""
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / request.param).read_text(), re.DOTALL)
@@ -102,7 +102,7 @@ def test_their_failure_in_ci_says_how_to_replay_it(in_ci):
 
 
 def test_the_guide_shows_the_example():
-    assert (EXAMPLE / "test_faults.py").read_text() in (ROOT / "docs/guides/crash-test.md").read_text()
+    assert (EXAMPLE / "test_faults.py").read_text() in (ROOT / "docs/crash-test.md").read_text()
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ def test_bfloat16_on_the_wire_rounds_once_for_each_member_and_spares_small_bucke
     members.expected[0] = torch.cat(parts).view(torch.uint8).numpy()
     members.check(found)
     error = (torch.cat(parts) - grads.double().sum(0)).abs()
-    assert (error <= count * 2**-8 * grads.abs().sum(0)).all(), "the bound of docs/ftar.md"
+    assert (error <= count * 2**-8 * grads.abs().sum(0)).all(), "the bound of docs/gpus.md"
 
 
 @pytest.mark.parametrize("stream", [InterpreterStream, processor], ids=["kernel", "processor"])

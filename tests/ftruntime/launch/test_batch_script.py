@@ -93,7 +93,7 @@ def test_a_job_is_requeued_at_its_time_limit_only_if_it_has_stopped(
 
 def with_container(folder):
     """Write an image, and the batch script with the guide's options for it."""
-    guide = (ROOT / "docs/guides/cluster.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs/cluster.md").read_text(encoding="utf-8")
     (lines,) = re.findall(r"^container=\(--.*?\)$", guide, re.M | re.S)
     assert f"# {' '.join(lines.split())}\n" in EXAMPLE.read_text()
     (folder / "train.sbatch").write_text(EXAMPLE.read_text().replace("\ncontainer=()", f"\n{lines}"))
@@ -136,6 +136,6 @@ def test_the_guide_shows_the_commands_of_the_batch_script():
     def commands(script):
         return [line for line in script.splitlines() if line and not line.startswith("#")]
 
-    guide = (ROOT / "docs/guides/cluster.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs/cluster.md").read_text(encoding="utf-8")
     (shown,) = re.findall(r"^```sh\n(#!/bin/bash\n.*?)^```$", guide, re.M | re.S)
     assert commands(shown) == commands(EXAMPLE.read_text())

@@ -96,7 +96,7 @@ def test_ranks_see_the_same_under_both_launchers(tmp_path, name):
 
 
 def test_the_guide_names_each_variable_that_differs():
-    guide = (ROOT / "docs/guides/unchanged-script.md").read_text()
+    guide = (ROOT / "docs/unchanged-script.md").read_text()
     assert [name for name in (*DIFFERENT, "MASTER_ADDR") if f"`{name}`" not in guide] == []
 
 

@@ -33,7 +33,7 @@ PROMETHEUS, PROMTOOL = (shutil.which(name, path=PATH) for name in ("prometheus",
 needs_prometheus = pytest.mark.skipif(
     not (PROMETHEUS and PROMTOOL), reason="needs Debian's package prometheus, which .ci/install unpacks"
 )
-(RULES,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/guides/monitor.md").read_text(), re.DOTALL)
+(RULES,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/operate.md").read_text(), re.DOTALL)
 EVENT = ObservedEvent(0.0, "closed", 0, 1, 0, 1, 1, {})
 
 

@@ -1,4 +1,4 @@
-"""What docs/torch-versions.md promises for every torch. ``.ci/oldest`` runs this file on the oldest ones."""
+"""What docs/gpus.md promises for every torch. ``.ci/oldest`` runs this file on the oldest ones."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Every way to start, against every kind of change. docs/resume.md sums up the results.
+"""Every way to start, against every kind of change. docs/checkpoints.md sums up the results.
 
 A script runs in this process, with a stand-in for the Trainer that asks the real code which job it is.
 """

@@ -79,7 +79,7 @@ ROWS = {
 
 
 def test_each_row_of_the_manual_is_decided_as_it_says():
-    manual = (Path(__file__).parents[3] / "docs/resume.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/checkpoints.md").read_text()
     shown = {
         int(number): does for number, does in re.findall(r"^\| (\d+) \|.*\|(.*)\|$", manual, re.MULTILINE)
     }

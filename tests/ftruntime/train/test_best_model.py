@@ -28,7 +28,7 @@ def overlapping(step, first, second, saved):
 
 
 def test_the_guides_script_keeps_the_best_model_and_ignores_an_earlier_experiments(tmp_path):
-    text = (ROOT / "docs/guides/convert.md").read_text().split("```python\n")[1].split("```")[0]
+    text = (ROOT / "docs/convert.md").read_text().split("```python\n")[1].split("```")[0]
 
     def main():
         os.chdir(tmp_path)

@@ -30,7 +30,7 @@ KILLED_AT, GLOBAL_BATCH = 4, 24
 
 
 def run_recipe(start, script):
-    (recipe,) = re.findall(f"```python\n({start}.*?)```", (ROOT / "docs/guides/convert.md").read_text(), re.S)
+    (recipe,) = re.findall(f"```python\n({start}.*?)```", (ROOT / "docs/convert.md").read_text(), re.S)
     exec(recipe, script)
 
 

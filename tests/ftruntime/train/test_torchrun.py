@@ -1,4 +1,4 @@
-"""torchrun, one for each replica, with the commands of docs/launch.md: a rank is killed, and all end well."""
+"""torchrun, one for each replica, as in docs/cluster.md: a rank is killed, and all end well."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ if job.me.position == 0:
 
 def commands():
     """The three commands of the page: the token, the store, and the torchrun of one replica."""
-    page = (ROOT / "docs/launch.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/cluster.md").read_text(encoding="utf-8")
     block = next(b for b in re.findall(r"```sh\n(.*?)```", page, re.S) if "ftruntime.stores.serve" in b)
     token, store, replica = re.sub(r"\\\n\s*", "", block).splitlines()
     return token, store.split("#")[0], replica.split("#")[0]

@@ -1,4 +1,4 @@
-"""``stock.py`` as docs/guides/hugging-face.md converts it."""
+"""``stock.py`` as docs/frameworks.md converts it."""
 
 from transformers import Trainer
 

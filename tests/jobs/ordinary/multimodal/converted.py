@@ -1,4 +1,4 @@
-"""``stock.py`` as docs/guides/convert.md and docs/data.md convert it."""
+"""``stock.py`` as docs/convert.md and docs/data.md convert it."""
 
 import hydra
 import torch

@@ -1,4 +1,4 @@
-"""``stock.py`` as docs/guides/convert.md converts it."""
+"""``stock.py`` as docs/convert.md converts it."""
 
 import torch
 import wandb
