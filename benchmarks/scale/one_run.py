@@ -78,7 +78,7 @@ def measured(command: list[str], folder: Path) -> Run:
             for process in (top, *top.children(recursive=True)):
                 with contextlib.suppress(psutil.Error):
                     sizes[process] = process.memory_full_info().pss
-                    if "light_ranks" in "".join(process.cmdline()):
+                    if "placeholder_ranks" in "".join(process.cmdline()):
                         light_cpu_s[process] = sum(process.cpu_times()[:2])
             peak_bytes = max(peak_bytes, sum(sizes.values()))
             light_bytes = max(light_bytes, sum(sizes.get(process, 0) for process in light_cpu_s))
