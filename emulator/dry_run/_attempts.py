@@ -45,14 +45,14 @@ class Attempts(ABC):
         self.dry_run = dataclasses.replace(dry_run, started_s=time.monotonic())
 
     def run(self) -> int:
-        """Run the dry run and return its exit status. Raises ConfigError or BuildError."""
+        """Make the attempts, and return the last exit status. Raises ConfigError or BuildError."""
         for starts_left in reversed(range(MAX_STARTS)):
             status = self._attempt()
             requests = [r for r in read_reports(self.dry_run.folder) if isinstance(r, Unfold)]
             if not requests:
                 break
             self._unfold([request.ranks for request in requests], starts_left)
-        return 1 if status == STEPS_LOST else status  # here that number means "not tested"
+        return 1 if status == STEPS_LOST else status  # a dry run's own 3 means "not tested"
 
     @abstractmethod
     def _attempt(self) -> int:

@@ -47,7 +47,7 @@ class DialQueue:
     """Lets the ranks of one of a job's ``processes`` dial the store a few at a time.
 
     The store drops the oldest of more than ``UNPROVED`` handshakes. A real rank answers at once, but a
-    placeholder one waits for all others of its process. Most would be dropped and dial again, wave after
+    placeholder rank waits for all others of its process. Most would be dropped and dial again, wave after
     wave.
     """
 

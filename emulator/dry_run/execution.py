@@ -97,9 +97,7 @@ class DryRunExecution(Execution):
     _usual: UsualSteps | None = None
     # ``adapt`` finds these, before there is an instance.
     _state: ClassVar[TrackedState]
-    _full_size: ClassVar[
-        Ftar | None
-    ]  # the script's buckets and slots, if tracked elements stand for its gradients
+    _full_size: ClassVar[Ftar | None]  # the script's buckets and slots, if its gradients are too large
     _asked: ClassVar[JobConfig]
     _shares: ClassVar[list[int]] = []  # of the samples, at each rank of a ``Job``
     has_phases = False
@@ -162,8 +160,7 @@ class DryRunExecution(Execution):
             self.state_digest = f"miniature-{digest}"
 
     def watch(self, body: Body, layout: ReplicaLayout, feed: Feed) -> None:
-        """Prepare the tracked elements of the gradients, and the check of the samples that the ranks are
-        fed."""
+        """Prepare the gradients' tracked elements, and the check of the samples that ranks are fed."""
         machine, trainee = self.machine, self.trainee
         gradients = weakref.ref(body.gradients)  # the machine outlives the model
         machine.is_withdrawn = lambda: (found := gradients()) is not None and found.is_stale

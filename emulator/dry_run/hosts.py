@@ -31,7 +31,7 @@ from ..gpu.models import COMPUTE_BYTES, MIB, parse_gpus
 from ._attempts import Attempts
 from .faults import DRAWN, SCHEDULE, read_faults
 from .scheduler import keep_job
-from .settings import PLACEHOLDER_PER_PROCESS, DryRunSettings, faults_and_ranks
+from .settings import PLACEHOLDERS_PER_CORE, DryRunSettings, faults_and_ranks
 
 FILE: Final = "rehearsed-hosts.json"
 FORMAT: Final = 2  # 1 lacks ``compute_bytes`` and ``unfold``
@@ -157,7 +157,7 @@ def _fitted(options: Options, job: DryRunSettings, slowdown: float | None) -> tu
     if job.nodes:  # the launcher starts only those ranks
         on_node = job.processes // job.nodes
         options = dataclasses.replace(options, ranks=len(job.real_ranks), ranks_per_node=on_node)
-        load = on_node + job.shape.ranks // job.nodes // PLACEHOLDER_PER_PROCESS
+        load = on_node + job.shape.ranks // job.nodes // PLACEHOLDERS_PER_CORE
     factor = slowdown or max(1.0, load / len(os.sched_getaffinity(0)))
     return options, dataclasses.replace(job, slowdown=factor)
 

@@ -49,7 +49,7 @@ INTERRUPT_S = 5.0
 REAP_S = 1.0
 CONFIRMING_STEPS = 36  # growth that stops within two thirds of them is no leak (``gpu/trend.py``)
 GRACE_S = 1.0  # after a rank has failed, for the one that caused it to say why
-# Left in a shell, these would make placeholders join a real job.
+# Left in a shell, these would make the dry run's ranks join a real job.
 JOB_VARIABLES = "REPLICA REPLICAS STORE TOKEN JOURNALS CHECKPOINTS BEGIN_WITH INTERFACE EMULATE".split()
 
 
@@ -57,7 +57,8 @@ class Launch(Attempts):
     """Runs a script on mock GPUs, with all of its processes on this machine."""
 
     def run(self) -> int:
-        """Run the dry run and return its exit status. Raises ConfigError or BuildError."""
+        """Run the program, and again if its memory or step time is still unknown. Return the exit status.
+        Raises ConfigError or BuildError."""
         for name in JOB_VARIABLES:
             os.environ.pop(f"FTHSDP_{name}", None)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"

@@ -60,9 +60,7 @@ DETECTION_S: Final = 2.0  # for the protocol to notice that a child has ended, b
 FINISH_S: Final = 60.0
 LONGEST_KEEPALIVE_S: Final = 32_767  # that Linux allows
 POLL_S: Final = 0.02
-UNCOLLECTED_OBJECTS: Final = (
-    600  # for each rank: its connections and first steps keep 400, and are no garbage
-)
+UNCOLLECTED_OBJECTS: Final = 600  # for each rank, whose connections and first steps keep 400 alive
 MESSAGE_KINDS: Final = (*NETWORK_KINDS, "slow", "donor_lost", "donor_slow", "corrupt_range")
 
 
@@ -79,7 +77,7 @@ class Pass(NamedTuple):
     data_ranks: Sequence[int]
 
 
-class LightProcesses:
+class PlaceholderProcesses:
     """Starts placeholder ranks at ``positions``, beside the rank that ``settings`` describe. That rank exits
     if one of their processes fails. ``node`` is the id of the process that has started it."""
 
@@ -102,7 +100,9 @@ class LightProcesses:
             # Low positions have children in the tree, and so most connections. The stride spreads them.
             writing.send((dry_run, settings, positions[index::count], node))
             self._children.append((child, writing))
-            threading.Thread(target=self._watch, args=(child, settings), name="ft-light", daemon=True).start()
+            threading.Thread(
+                target=self._watch, args=(child, settings), name="ft-placeholders", daemon=True
+            ).start()
 
     def tell(self, message: Pass | Pause) -> None:
         self._loop_left |= isinstance(message, Pause) and message.final
@@ -186,7 +186,7 @@ class LoopWorker(Worker):
             work.ready(bucket)
 
 
-class LightInjector(DryRunInjector):
+class PlaceholderInjector(DryRunInjector):
     """Injects faults into a placeholder rank. A crash or a pause hits all ranks of its process."""
 
     driver: Driver
@@ -199,8 +199,8 @@ class LightInjector(DryRunInjector):
         super().crash()
 
 
-class LightHost:
-    """Runs the placeholder ranks of one process. The arguments are those of ``LightProcesses``."""
+class PlaceholderHost:
+    """Runs the placeholder ranks of one process. The arguments are those of ``PlaceholderProcesses``."""
 
     def __init__(
         self, dry_run: DryRunSettings, parent: Settings, positions: Sequence[int], node: int
@@ -236,7 +236,7 @@ class LightHost:
         )
         worker = LoopWorker(self._loop, settings, self._ended)
         self._workers.append(worker)
-        injector = LightInjector(self._dry_run, (shared.replica, position))
+        injector = PlaceholderInjector(self._dry_run, (shared.replica, position))
         injector.parent = self._node
         # The clock belongs to the loop, which other ranks share, and a slow disk would stop that loop.
         left_out = (*CLOCK_KINDS, "disk_slow")
@@ -315,7 +315,7 @@ def main() -> None:
         vars(module)[name] = cache(vars(module)[name])
     pipe = Connection(0)
     dry_run, settings, positions, node = pipe.recv()
-    host = LightHost(dry_run, settings, positions, node)
+    host = PlaceholderHost(dry_run, settings, positions, node)
     gc.freeze()  # the modules and drivers stay to the end
     gc.set_threshold(UNCOLLECTED_OBJECTS * len(positions), 50, 100)
     gc.enable()

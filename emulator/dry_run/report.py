@@ -170,7 +170,7 @@ class Sizes(msgspec.Struct, tag=True):
     gradient_bytes: int
     state_bytes: int
     step_s: float
-    witnessed: bool  # whether tracked elements stood for the gradients or for tensors of the state
+    is_tracked: bool  # whether tracked elements stood for the gradients or for tensors of the state
 
 
 class Unexamined(msgspec.Struct, tag=True):

@@ -14,7 +14,7 @@ from ftruntime.protocol.plan import Catcher
 from ._load_meter import LoadMeter
 from ._start_phase import Phase, own_phase
 from .pacing import Pacing
-from .placeholder_ranks import LightProcesses, Pass
+from .placeholder_ranks import Pass, PlaceholderProcesses
 from .striking import DryRunInjector
 
 LONG_RECOVERY = "lives/long-recovery"  # appears when a replica trains again after one
@@ -23,7 +23,7 @@ LONG_RECOVERY = "lives/long-recovery"  # appears when a replica trains again aft
 class DryRunDriver(StrikingDriver):
     """Injects faults, and starts the placeholder ranks of its node. A leader also paces the job."""
 
-    _placeholders: LightProcesses | None = None
+    _placeholders: PlaceholderProcesses | None = None
     _meter: LoadMeter | None = None
     _pacing: Pacing | None = None
     _until = 0
@@ -32,7 +32,7 @@ class DryRunDriver(StrikingDriver):
     _has_room = False  # for a long recovery from the random faults
 
     def join(self, injector: DryRunInjector) -> None:
-        """Attach the fault ``injector`` and its dry run's settings. Call this before ``start``."""
+        """Attach the fault ``injector``, which has the dry run's settings. Call this before ``start``."""
         self.dry_run = injector.dry_run
         vars(wait_reports)["TICK_S"] = self.dry_run.heartbeat_s
         if self.settings.positions:  # it hears only from one of each group of equivalent folded ranks
@@ -47,7 +47,9 @@ class DryRunDriver(StrikingDriver):
         self.is_cut = until != self.asked_until
         self._until, self._has_room = until, bool(self.dry_run.spread_faults(until))
         if positions := self.dry_run.placeholder_ranks(self.address[1], self.config.fan_out):
-            self._placeholders = LightProcesses(self.dry_run, self.settings, positions, self.injector.parent)
+            self._placeholders = PlaceholderProcesses(
+                self.dry_run, self.settings, positions, self.injector.parent
+            )
         if self.dry_run.replicas and self.rank.leader is not None:
             self._pacing = Pacing(self.dry_run, self, self.rank.leader.session, until, self.is_cut)
         if self.dry_run.runs_all_drivers:

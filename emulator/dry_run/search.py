@@ -1,4 +1,4 @@
-"""Dry-runs a command for several values of its placeholders, and ranks those that fit by their speed.
+"""Dry-runs a command for several values of each ``{NAME}`` in it, and ranks those that fit by their speed.
 
 An *axis* is a placeholder with the list or range of values that ``--vary`` gives it.
 """

@@ -19,7 +19,7 @@ from .faults import GPU_KINDS, check_faults, draw_faults, is_shared, read_faults
 
 MAX_PROCESSES = 256
 ALL_WITH_SCRIPT = 32  # by default, a job of more ranks has placeholder ranks
-PLACEHOLDER_PER_PROCESS = 512  # so many placeholder ranks load a core as one rank with the script does
+PLACEHOLDERS_PER_CORE = 512  # so many placeholder ranks load a core as one rank with the script does
 SCRATCH = "adapter-output"  # in the job's folder, for what would otherwise lie among the user's checkpoints
 SETTINGS_VARIABLE = "FTHSDP_REHEARSAL"  # holds the path of the pickled ``DryRunSettings``
 
@@ -29,9 +29,9 @@ class DryRunSettings:
     """The settings of one dry run. ``fthsdp run --help`` describes most of them.
 
     replicas:      0 for a program without fault tolerance
-    real_ranks:    the ranks of each replica that run the program, ascending; the others are folded
-    nodes:         the nodes of the job, if the other ranks are placeholder ranks instead; otherwise 0
-    has_nodes:     whether nodes start the ranks, with or without placeholder ones
+    real_ranks:    the ranks of each replica that run the program, ascending; the others are ``folded``
+    nodes:         the number of nodes, if those others run as placeholder ranks; otherwise 0
+    has_nodes:     whether nodes start the ranks, with or without placeholder ranks
     started_s:     the start on the monotonic clock; the ``at`` of a fault counts from it
     clock_offset_s:  by how much the launcher's monotonic clock is ahead of this host's
     on_cpu:        whether the program gets no GPUs, because the mock cannot be compiled
@@ -79,6 +79,7 @@ class DryRunSettings:
 
     @property
     def folded(self) -> bool:
+        """Whether some ranks do not run the program: with ``--fold``, and also with placeholder ranks."""
         return len(self.real_ranks) < self.ranks
 
     @property
@@ -123,7 +124,7 @@ class DryRunSettings:
         """The interval at which ranks report to their parents. At a real job's second, that would take a
         third of the CPU time of thousands of placeholder ranks."""
         return (
-            max(1.0, min(self.timeout_factor, self.shape.ranks // PLACEHOLDER_PER_PROCESS))
+            max(1.0, min(self.timeout_factor, self.shape.ranks // PLACEHOLDERS_PER_CORE))
             if self.nodes
             else 1.0
         )
@@ -132,7 +133,7 @@ class DryRunSettings:
     def timeout_factor(self) -> float:
         """The factor by which the protocol's timeouts are stretched, so that ranks that share a core are not
         taken for stragglers."""
-        load = self.processes + (self.shape.ranks // PLACEHOLDER_PER_PROCESS if self.nodes else 0)
+        load = self.processes + (self.shape.ranks // PLACEHOLDERS_PER_CORE if self.nodes else 0)
         return self.slowdown or max(1.0, load / len(os.sched_getaffinity(0)))
 
 

@@ -139,7 +139,7 @@ def figures(dry_run: DryRunSettings, reports: Sequence[Report]) -> Iterator[str]
     if sizes := largest_sizes(reports):
         gradients = format_bytes(sizes.gradient_bytes)
         state = format_bytes(sizes.state_bytes)
-        how = "one element stood for each large tensor" if sizes.witnessed else "they were sent in full"
+        how = "one element stood for each large tensor" if sizes.is_tracked else "they were sent in full"
         yield f"a rank has {gradients} of gradients and {state} of state; {how}"
         yield f"a step's matmuls need {sizes.step_s:.2g} s at the GPU's peak rate"
 

@@ -1,8 +1,7 @@
 """Chooses what stands for each tensor of a Trainer's state when it is fetched, saved and compared.
 
 A tensor that has values stands for itself, and a larger one is represented by its tracked element
-(``gpu/tracking.py``). The tracked element is a view of the tensor, so the shipped code reads and overwrites
-it.
+(``gpu/tracking.py``). That is a view of the tensor, so the shipped code reads and overwrites it.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ HOST_FACTOR: Final = 256  # times ``--compute-mib``: so much of the state in hos
 
 
 class TrackedState:
-    """Gives the large tensors of ``trainee`` tracked elements. All ranks of a replica construct it together.
+    """Tracks an element of each large tensor of ``trainee``. All ranks of a replica construct it together.
 
     large:  the names of the tensors that are large at any rank. Each rank stores its shard of them by itself
     """
@@ -60,7 +59,7 @@ class TrackedState:
         return Part(part.name, (PER_RANK, "witnesses", part.name), stored)
 
     def unfollowed(self) -> Iterator[str]:
-        """Give each tensor that a change of the state has replaced its tracked element, and yield the names
+        """Track an element of each tensor that a change of the state has replaced, and yield the names
         of those that were written in a way that the mock could not follow."""
         for part in self._content.parts:
             shard = local(part.tensor)

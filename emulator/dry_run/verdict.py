@@ -252,7 +252,7 @@ def _name_tracked_elements(result: dict[str, Any], reports: Sequence[Report]) ->
             "smaller model; the rest of the state was recovered"
         )
         limit_convergence(result, NOT_EXERCISED, why)
-    elif any(isinstance(report, Sizes) and report.witnessed for report in reports):
+    elif any(isinstance(report, Sizes) and report.is_tracked for report in reports):
         checked_on = result["guarantees"][CONVERGENCE]["checked_on"]
         limit_convergence(result, HELD, f"{checked_on}; one element stood for each large tensor")
 

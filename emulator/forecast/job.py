@@ -1,4 +1,4 @@
-"""The sections of a job file. Their docstrings generate docs/job-file.md (``keys.py``).
+"""The sections of a job file. Their docstrings generate docs/job-file.md (``docs/job_file_keys.py``).
 
 Every key has its unit in its name. Defaults are the published ones where there are any (FT-HSDP, arXiv
 2602.00277), so a short file is enough. ``job_file.py`` reads it, and names the line of whatever is wrong.

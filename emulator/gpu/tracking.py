@@ -5,7 +5,7 @@ operators compute it, and these are what optimizers, averages and ``state_dict``
 reader, all elements equal the tracked element. Any other write is counted in ``Block.missed_writes``.
 
 A block that holds several tensors, such as a gradient bucket, has a ``Span`` for each. A small one keeps all
-its values, so that no result depends on whether a tensor is a view or has a block of its own (!). The
+its values, so that no result depends on whether a tensor is a view or has a block of its own. The
 gradients of a replica that trains are views, and those of one that catches up are not.
 """
 
@@ -30,7 +30,7 @@ FIRST_VALUE: Final = 2**-10  # neither 0 nor a placeholder, and small enough for
 
 
 def begin(machine: Machine) -> None:
-    """Give each large tensor of floats a tracked element, and follow tracked elements from now on."""
+    """Give each large tensor of floats a tracked element, and follow those from now on."""
     with _on_host(machine):
         machine.tracks_elements = True
         for block in machine.blocks():

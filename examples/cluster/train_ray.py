@@ -24,7 +24,7 @@ import ray
 from ftruntime.launch.ranks.parent_death import bound
 
 DRY_RUN_OPTIONS = ("--faults", "--random-faults", "--seed", "--slowdown", "--compute-mib", "--json")
-LIGHT_RANKS_PER_CPU = 2048
+PLACEHOLDERS_PER_CPU = 2048
 
 
 @ray.remote(max_retries=-1, retry_exceptions=[ChildProcessError], scheduling_strategy="SPREAD")
@@ -38,9 +38,9 @@ def node(launcher: str, variables: dict[str, str], script: list[str]) -> int:
 
 
 def resources(ranks: int, mock_gpu: str, has_gpus: bool) -> dict[str, int]:
-    """Return what a node asks of Ray. With more ranks than mock GPUs, most of them are light ranks."""
+    """Return what a node asks of Ray. With more ranks than mock GPUs, most are placeholder ranks."""
     if mock_gpu and ranks > int(mock_gpu.partition(":")[2] or 1):
-        return {"num_cpus": math.ceil(ranks / LIGHT_RANKS_PER_CPU), "num_gpus": 0}
+        return {"num_cpus": math.ceil(ranks / PLACEHOLDERS_PER_CPU), "num_gpus": 0}
     return {"num_cpus": ranks, "num_gpus": ranks if has_gpus and not mock_gpu else 0}
 
 

@@ -1,4 +1,4 @@
-"""The injector of faults into real processes, for rehearsals and crash tests (docs/crash-test.md).
+"""The injector of faults into real processes, for dry runs and crash tests (docs/crash-test.md).
 
     injector   decides which fault is due in a process, and injects each once
     effects    implements each kind of fault

@@ -1,5 +1,5 @@
 """Defines the exit status with which a rank tells its launcher not to restart it. It has its own module so
-that ``copies.py`` can use it without importing a driver."""
+that ``plain_script/copies.py`` can use it without importing a driver."""
 
 from typing import Final
 

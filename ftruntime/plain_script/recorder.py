@@ -1,4 +1,4 @@
-"""Records which files a rank's script begins and finishes when it saves, for ``_saves.py``.
+"""Records which files a rank's script begins and finishes when it saves, for ``saves.py``.
 
 A *save* is what the ranks write between two optimizer steps. A thread's files belong to the step at which the
 optimizer's state was last taken. Each process has its own file of records, since appends of several hosts

@@ -40,7 +40,7 @@ class Launched:
     def __init__(self, has_phases: bool) -> None:
         self._follows = self._next_phase.get(_replica_of(environment())) if self._next_phase else None
         if self._follows is not None and not has_phases:
-            raise ConfigError("a rehearsal runs one Trainer: rehearse each phase by itself")
+            raise ConfigError("a dry run has one Trainer: dry-run each phase by itself")
         self.phase = None if self._follows is None else self._follows()
 
     def find_job(self, settings: dict[str, Any]) -> None:
