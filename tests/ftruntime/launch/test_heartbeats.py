@@ -16,7 +16,7 @@ def test_only_a_workers_own_connection_shows_an_advance(monkeypatch, is_inherite
     monkeypatch.setattr(descendants, "marks_of", lambda pid: ())
     monkeypatch.setattr(descendants, "find", lambda marks, ranks: dict.fromkeys(counters, 0.0))
     monkeypatch.setattr(traffic, "moved_bytes", lambda pids: counters)
-    heartbeats = Heartbeats(0, has_peers=True)
+    heartbeats = Heartbeats(has_peers=True)
     heartbeats.add(0, Slot.create(0), RANK)
     for _ in range(5 * SCAN_POLLS):
         connection["socket:[1]"] += 1 << 20
