@@ -61,17 +61,15 @@ nav:
       - benchmarks/README.md
       - benchmarks/cluster/common_causes.md
       - benchmarks/cluster/hangs.md
-      - benchmarks/cluster/soak.md
+      - benchmarks/cluster/schedulers.md
       - benchmarks/cluster/warm_spare.md
       - benchmarks/cluster/without_launcher.md
-      - benchmarks/cluster/preemptions.md
       - benchmarks/comparison/beside_torchrun.md
       - benchmarks/comparison/real_bytes.md
       - benchmarks/comparison/real_sizes.md
       - benchmarks/comparison/goodput.md
       - benchmarks/comparison/step_time.md
       - benchmarks/comparison/vs_torchft.md
-      - benchmarks/crashtest/README.md
       - benchmarks/crashtest/mutants.md
       - benchmarks/forecasts/gpu_loss.md
       - benchmarks/forecasts/example_jobs.md
@@ -86,16 +84,13 @@ nav:
       - benchmarks/scale/emulator.md
       - benchmarks/scale/load.md
       - benchmarks/scale/one_run.md
-      - benchmarks/scale/planted_bugs.md
-      - benchmarks/scale/rank_costs.md
       - benchmarks/suites/README.md
       - benchmarks/suites/default_effort.md
       - benchmarks/suites/mutants.md
       - benchmarks/suites/simulator.md
       - benchmarks/training/accuracy.md
       - benchmarks/training/checkpoints.md
-      - benchmarks/training/differences.md
-      - benchmarks/training/habits.md
+      - benchmarks/training/rounding.md
       - benchmarks/training/plain_loop.md
       - benchmarks/training/shrink.md
       - benchmarks/training/slow_saves.md

@@ -191,14 +191,14 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--other", type=Path, help="for pairs: a checkout with its own .venv")
     parser.add_argument("--slowdown", type=float, default=32, help="on hosts, which share the cores")
-    parser.add_argument("--write", action="store_true", help="put the result into one_run.md")
+    parser.add_argument("--write", action="store_true", help="for sizes: put the result into one_run.md")
     options = parser.parse_args()
     if options.part == "pairs" and not (options.other and options.other.is_absolute()):
         parser.error("pairs needs --other, with the absolute path of a checkout")
     options.out = Path(tempfile.mkdtemp(prefix=time.strftime("one-run-%H%M-")))
     print(f"the runs are in {options.out}", flush=True)
     print(text := parts[options.part](options))
-    if options.write:
+    if options.write and options.part == "sizes":
         write_measured(Path(__file__).with_suffix(".md"), text, options.part)
 
 

@@ -1,4 +1,4 @@
-"""The conformance suite for runtimes on this one and on torchft, side by side (README.md has the result).
+"""The conformance suite for runtimes on this one and on torchft, side by side.
 
     TORCHFT_PYTHON=PATH pytest benchmarks/suites/runtimes.py --conformance-report=report
     fthsdp conformance matrix report/report.json

@@ -1,66 +1,20 @@
-"""Measures the simulator: its speed and replay, its branch coverage, and the planted bugs that it finds.
+"""Searches the simulator's histories for planted bugs, and prints the first history that finds each.
 
-python -m benchmarks.suites.simulator speed --histories 32 --write
-python -m benchmarks.suites.simulator coverage --histories 80 --write
-python -m benchmarks.suites.simulator bugs --seed 3 --histories 300 --write
+python -m benchmarks.suites.simulator --seed 3 --histories 300
 """
 
 from __future__ import annotations
 
 import argparse
-import resource
 import sys
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from pathlib import Path
 
-import coverage
-
-from benchmarks.pages import write_measured
 from emulator.simulator.client import Simulator
 from emulator.simulator.costs import restart_s
 from emulator.simulator.draw import numbered
-from emulator.simulator.history import History, Script
-from tests.tools.mutants.table import ROOT, Mutant, bent_sources, mutants
-
-from .simulator_coverage import FOLDERS
-
-
-def speed(options: argparse.Namespace) -> Iterator[str]:
-    """Run the histories twice, the second time in another process and in reverse."""
-    yield "| script | histories a CPU minute | hours of training a CPU minute | equal in a replay |"
-    yield "|---|---|---|---|"
-    counts: dict[Script, int] = {"driver": options.histories * 3 // 4, "trainer": options.histories // 4}
-    for script, count in counts.items():
-        histories = [numbered(options.seed, number, script) for number in range(count)]
-        before_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
-        with closing(Simulator()) as one, closing(Simulator()) as other:
-            first = list(map(one.run, histories))
-            hours = sum(outcome.trained_s for outcome in first) / 3600
-            equal = sum(other.run(history) == first.pop() for history in reversed(histories))
-        cpu_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before_s
-        minutes = cpu_s / 60 / 2
-        yield f"| {script} | {count / minutes:.0f} | {hours / minutes:.2f} | {equal} of {count} |"
-
-
-def branches(options: argparse.Namespace) -> Iterator[str]:
-    """Count the branches that a campaign takes."""
-    total = coverage.Coverage(None, branch=True, config_file=False)
-    with tempfile.TemporaryDirectory() as records, closing(Simulator()) as simulator:
-        simulator.server = "benchmarks.suites.simulator_coverage", f"{records}/history"
-        for number in range(options.histories):
-            simulator.run(numbered(options.seed, number))
-            data = coverage.CoverageData(f"{records}/history")
-            data.read()
-            total.get_data().add_arcs({file: data.arcs(file) or [] for file in data.measured_files()})
-            data.erase()
-    yield f"| folder | branches taken in {options.histories:,} histories |\n|---|---|"
-    for folder in FOLDERS:
-        files = (ROOT / "ftruntime" / folder).rglob("*.py")
-        counts = [pair for file in files for pair in total.branch_stats(str(file)).values()]
-        exits, taken = map(sum, zip(*counts, strict=True))
-        yield f"| `{folder}/` | {taken:,} of {exits:,} ({taken / exits:.0%}) |"
+from emulator.simulator.history import History
+from tests.tools.mutants.table import Mutant, bent_sources, mutants
 
 
 def _sources(some: Sequence[Mutant]) -> dict[str, str]:
@@ -114,21 +68,13 @@ def bugs(options: argparse.Namespace) -> Iterator[str]:
 
 
 def main() -> None:
-    parts = {"speed": speed, "coverage": branches, "bugs": bugs}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("part", choices=parts)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--histories", type=int, default=1000)
     parser.add_argument("--table", default="simulator_blind.toml", help="the file of planted bugs")
     parser.add_argument("--only", nargs="+", metavar="BUG")
-    parser.add_argument("--write", action="store_true", help="put the table into simulator.md")
-    options = parser.parse_args()
-    rows = []
-    for row in parts[options.part](options):
+    for row in bugs(parser.parse_args()):
         print(row, flush=True)
-        rows.append(row)
-    if options.write:
-        write_measured(Path(__file__).with_suffix(".md"), "\n".join(rows), options.part)
 
 
 if __name__ == "__main__":

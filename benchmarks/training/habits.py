@@ -2,8 +2,7 @@
 
     python -m benchmarks.training.habits [--shape 3x1] [HABIT...]
 
-The jobs run under the real launcher and store, with ranks forked from this process. A run of all habits and
-shapes writes its table into ``habits.md``.
+The jobs run under the real launcher and store, with ranks forked from this process.
 """
 
 from __future__ import annotations
@@ -35,7 +34,6 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, Dataset
 
-from benchmarks.pages import write_measured
 from fthsdp import Trainer, replica_mesh
 from tests.ftruntime.forked_jobs import run_job
 
@@ -327,12 +325,10 @@ def main() -> None:
     shapes = options.shape or SHAPES
     torch.set_num_threads(1)
     gc.freeze()
-    rows = [f"| habit | {' | '.join(shapes)} |", "|---" * (1 + len(shapes)) + "|"]
+    rows = []
     for name in options.habits or HABITS:
         rows.append(f"| {HABITS[name].__doc__} | {' | '.join(outcome(name, shape) for shape in shapes)} |")
         print(rows[-1], flush=True)
-    if not (options.habits or options.shape):
-        write_measured(Path(__file__).with_suffix(".md"), "\n".join(rows))
     sys.exit(any("**fails**" in row for row in rows))
 
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.training.rounding
 
-The two differ only in the kernel for attention. The table goes into ``differences.md``.
+The two differ only in the kernel for attention. The table goes into ``rounding.md``.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def main() -> None:
         model.eval()
         rows.append(f"| {name} | {cells(model, tokens, False)} | {cells(model, tokens, True)} |")
         print(rows[-1], flush=True)
-    write_measured(Path(__file__).with_name("differences.md"), "\n".join(rows), "rounding")
+    write_measured(Path(__file__).with_name("rounding.md"), "\n".join(rows), "rounding")
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ FILE: Final = "rehearsed-hosts.json"
 FORMAT: Final = 2  # 1 lacks ``compute_bytes`` and ``unfold``
 KINDS: Final = tuple(kind for kind in DRAWN_KINDS if kind != "notice")  # that are drawn
 SUFFIX: Final = "-rehearsal"  # of the job's folder
-RANK_MIB: Final = 78  # private memory of a small rank (benchmarks/scale/rank_costs.md)
+RANK_MIB: Final = 78  # private memory of a small rank, mostly the copied pages of torch's objects
 PLACEHOLDER_MIB: Final = 0.2  # of a placeholder rank (benchmarks/scale/one_run.md)
 PEER_MIB: Final = 0.05  # of its four sockets to each other replica, with the kernel's share
 NODE_MIB: Final = 400  # of a node, with the libraries that its ranks share

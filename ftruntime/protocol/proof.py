@@ -28,7 +28,7 @@ NOISE_GROWTH: Final = 2.5  # how much the noise may grow as gradients shrink; mo
 
 class Floors(NamedTuple):
     """Holds the tolerances for comparing two replicas' gradients: the relative distances that rounding alone
-    may cause in a tensor (benchmarks/training/differences.md).
+    may cause in a tensor (benchmarks/training/rounding.md).
 
     same_order:   applies if both replicas add up in the same order
     other_order:  applies if they do not. A script whose own noise is above this is not reproducible

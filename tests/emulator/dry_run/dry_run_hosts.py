@@ -1,7 +1,7 @@
 """Rehearses a CUDA job on hosts made of network namespaces. It loses a rank and then a host. Needs root.
 
 Each rank is a process that runs examples/rehearse.py on a mock GPU, and there is one spare host. A size that
-cannot fit into memory is refused. ``rank_costs.py`` runs it.
+cannot fit into memory is refused.
 """
 
 from __future__ import annotations
