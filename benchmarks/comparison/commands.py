@@ -35,7 +35,8 @@ for step in job.steps(until=steps):
 TRAIN = "launch --replicas 2 --history --folder"
 DRY_RUN = "run --mock-gpu h100:8 --replicas 2 --seed 5 --random-faults 1"
 JOBS = shlex.quote(str(EXAMPLES / "jobs"))
-# The input, and the command. A status of 1 is a verdict.
+FORECASTS = ("validate", "sweep")  # for which a status of 1 is a verdict
+# The input, and the command.
 ROWS = (
     ("", "--version"),
     ("10 steps", f"{TRAIN} short -- train.py 10 2 8"),
@@ -74,7 +75,10 @@ def timed(python: str, folder: Path, line: str) -> tuple[float, float]:
     began, before = time.monotonic(), os.times()
     command = [python, "-m", "fthsdp", *shlex.split(line)]
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
-    if done.returncode not in (0, 1) or "Traceback" in done.stdout + done.stderr:
+    if (
+        done.returncode not in (0, int(line.startswith(FORECASTS)))
+        or "Traceback" in done.stdout + done.stderr
+    ):
         sys.exit(f"{line} has ended with {done.returncode}:\n{(done.stdout + done.stderr)[-2000:]}")
     return time.monotonic() - began, sum(os.times()[2:4]) - sum(before[2:4])
 

@@ -130,7 +130,7 @@ def shares(example: Example) -> dict[str, str]:
         "time: each step's commit": percent(commit_seconds(example) / step_s),
         "more, with the store 30 ms away": percent(distant_store_seconds() / step_s),
         "the wait for FTAR": percent(exposed_seconds(job) / step_s),
-        "or for `nccl`, the [fallback](ftar.md#collective-libraries)": percent(ftar_seconds(job) / step_s),
+        "or for `nccl`, the [fallback](gpus.md#collective-libraries)": percent(ftar_seconds(job) / step_s),
         "or for `nccl` with `wire_dtype: bfloat16`": percent(ftar_seconds(halved) / step_s),
         **{group: failures_cell(example, names.__contains__) for group, names in GROUPS.items()},
         "slow GPUs, bad links and NaNs": failures_cell(example, lambda name: name not in grouped),
