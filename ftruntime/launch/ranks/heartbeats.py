@@ -58,6 +58,7 @@ class _Rank:
     missed: int = 0
     cleanup_beat: int = 0
     cleanup_missed: int = 0
+    has_raised: bool = False
 
     def poll(self, position: Position) -> Vitals:
         vitals = self._poll_watchdog()._replace(position=position, due=self.slot.read_due())
@@ -71,6 +72,7 @@ class _Rank:
         # Python runs no thread while it frees its last objects, as a process group whose destructor blocks.
         waits = cleanup.waits or self.cleanup_missed >= SILENT_POLLS
         error = cleanup.error and replace(cleanup.error, position=position)
+        self.has_raised |= error is not None
         return vitals._replace(advances=vitals.advances + advances, cleanup=Cleanup(error, waits))
 
     def _poll_watchdog(self) -> Vitals:
@@ -102,6 +104,10 @@ class Heartbeats:
 
     def add(self, position: Position, slot: Slot, pid: int) -> None:
         self._ranks[position] = _Rank(slot, pid)
+
+    def has_raised(self, position: Position) -> bool:
+        """Whether a poll has shown an error of that rank."""
+        return self._ranks[position].has_raised
 
     def due(self) -> DueSteps | None:
         return next(filter(None, (rank.slot.read_due() for rank in self._ranks.values())), None)

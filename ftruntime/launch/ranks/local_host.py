@@ -153,6 +153,9 @@ class LocalHost(Hosts):
             # The loop hands out one exit at a time, and the first may only have followed from another.
             if rank.process.poll() is not None:
                 return RankReport(*known, *astuple(self.exit_of(replica, position))[1:])
+            # A stalled folder must not hold up the kill of a hung replica, so read only what is diagnosed.
+            if not self._lives[replica].heartbeats.has_raised(position):
+                return RankReport(*known)
             return RankReport(*known, record=rank.with_xid(read_failure(rank.failure_file)))
 
         is_started = replica in self._lives and self._lives[replica].number == life
