@@ -1,4 +1,4 @@
-"""Lets rehearsals and crash tests run their own code in the processes of a job, through a single hook.
+"""Lets dry runs and crash tests run their own code in the processes of a job, through a single hook.
 
 ``FTHSDP_HOOK`` names one of our modules, whose two functions are called once torch has been imported:
 

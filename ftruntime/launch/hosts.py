@@ -107,7 +107,7 @@ Exited = Callable[[RankExit, bool], object]  # takes a rank's exit, and whether 
 
 class Hosts(Protocol):
     """Provides the machines on which replicas run. Each method concerns a replica's newest life, and none
-    waits for a process. Those with a body are right for a machine that no spare can replace."""
+    waits for a process. The defaults suit a single machine, which no spare can replace."""
 
     def prepare(self, replica: Replica, then: Callable[[], object]) -> None:
         """Call ``then`` once the last life has left nothing that could still hold a GPU."""

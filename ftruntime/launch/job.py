@@ -443,9 +443,8 @@ class LaunchedJob:
         return any(end and end.record and end.record.kind == kind for end in ends)
 
     def _end_if_stuck(self) -> None:
-        needed = min(
-            self._view.config.min_replicas, self._options.replicas
-        )  # an earlier launch may have had more
+        # The settings may be those of an earlier launch, which had more replicas.
+        needed = min(self._view.config.min_replicas, self._options.replicas)
         if why := self._supervisor.cannot_go_on(needed, self._loop.now()):
             self._give_up(f"the job cannot go on: {why}")
 

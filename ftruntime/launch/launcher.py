@@ -4,7 +4,7 @@ Facts come from the hosts and the store, and go into the ``JobView``. The rules 
 their decisions out. The methods stand in the order of a life:
 
     _start    asks the hosts until they are ready, and ``_begin_life`` starts the ranks
-    _exited   hears of a failed rank; or ``_poll`` or ``_look`` finds the life overdue
+    _exited   hears of a failed rank, and calls ``_examine``; or ``_poll`` or ``_look`` finds the life overdue
     _fail     gives the first diagnosis to the supervisor, and kills the other ranks
     _leave    blames a host by the final diagnosis, and after the backoff calls ``_start`` again
 

@@ -1,4 +1,5 @@
-"""Holds failures against hosts in their records, so that spares replace them, and takes that back."""
+"""Names the hosts of nodes, and records failures against them, so that spares replace them. It also takes
+that blame back."""
 
 from __future__ import annotations
 

@@ -71,7 +71,7 @@ def start_python(
     python: Sequence[str] = (sys.executable,),
 ) -> Process:
     """Start a Python script in a session of its own, so that Ctrl-C reaches only the launcher, which lets the
-    ranks save their state. The script is stopped if it trains without joining the job (``copies.py``)."""
+    ranks save their state. It is stopped if it trains without joining (``plain_script/copies.py``)."""
     paths = filter(None, [str(SITE), environment.get("PYTHONPATH")])
     environment = {**environment, "PYTHONPATH": os.pathsep.join(paths)}
     path = environment.pop(STDOUT, "")

@@ -153,7 +153,7 @@ class Life:
     is_saving: bool = False  # likewise
     due: DueSteps = field(default_factory=DueSteps)
     blocked_exit: BlockedExit = field(default_factory=BlockedExit)
-    end: Failure | None = None
+    end: Failure | None = None  # by the first diagnosis
     cause: Cause | None = None  # of its end
     failure: OpenFailure | None = None  # its end, if that was counted
 
