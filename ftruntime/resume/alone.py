@@ -229,6 +229,8 @@ class _Trials:
         # Releases up to 0.11 have recorded no step where a loop variable told their trials apart.
         is_in_turn = job.is_old and job.note.loop == "followed" and job.note.number == here.number
         is_trusted = not has_step and (is_in_turn or (self._is_named and not has_twin))
+        # Another Slurm job with another seed may be a further run of a script that stops early.
+        is_reseeded = state is State.STOPPED and _is_elsewhere(job, here) and SEED in _differences(here, job)
         others = (one for one in self._peers if one.id != job.id)
         return Case(
             state,
@@ -236,7 +238,8 @@ class _Trials:
             is_given=self._is_given(job),
             is_restart=job in self._passed,
             is_only=not any(_is_rival(one, job, Change.COMMAND in changes) for one in others),
-            has_name=is_trusted or (here.description.command[NAME] != "job" and not has_twin),
+            has_name=is_trusted
+            or (here.description.command[NAME] != "job" and not (has_twin or is_reseeded)),
             has_step=has_step,
             has_twin=has_twin,
         )

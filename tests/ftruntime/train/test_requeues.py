@@ -224,6 +224,18 @@ def test_a_job_that_leaves_its_loop_before_each_time_limit_goes_on_in_a_chain(py
     assert python(tmp_path, **slurm(0, 10)).printed("began") == ["0"], "it has finished"
 
 
+@pytest.mark.parametrize("job", [7, 4_000_000])
+def test_a_name_gives_a_stopped_job_to_no_other_slurm_job_with_another_seed(python, tmp_path, job):
+    seed = "torch.manual_seed(int(os.environ['SLURM_JOB_ID']))"
+    write(tmp_path, seed=seed, interruption="break", more="job='mine'")
+    first = python(tmp_path, **slurm(0, job), SLURM_STEPS_LEFT="5")
+    second = python(tmp_path, **slurm(0, job + 1))
+    assert second.status == 2 and "differs in the seed" in second.output, second.output
+    (path,) = re.findall(r"FTHSDP_BEGIN_WITH=([^;]+)", second.output)
+    named = python(tmp_path, **slurm(0, job + 1), FTHSDP_BEGIN_WITH=path)
+    assert (named.status, named.printed("began")) == (0, [saved_step(first)]), named.output
+
+
 def test_new_pods_and_a_new_date_continue_but_an_edit_does_not(python, tmp_path):
     write(tmp_path, before="import helper", loss="helper.SCALE * " + LOSS)
     (tmp_path / "helper.py").write_text("SCALE = 1")
