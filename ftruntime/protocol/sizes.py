@@ -12,7 +12,7 @@ MOST_CHUNKS: Final = 1 << 20  # of an emulated rank's gradients
 MOST_AMOUNT: Final = (
     10**12
 )  # seconds, GiB and the like in an emulation or a fault, so that products stay finite
-MOST_INTEGER: Final = 1 << 62  # any other; messages and logs have 64 bits, and numbers are added
+MOST_INTEGER: Final = (1 << 63) - 1  # any other; logs have 64 bits, and scripts write sys.maxsize for "never"
 
 MOST_SETTINGS_MIB: Final = 1  # a file that is typed
 MOST_FILE_MIB: Final = 64  # a schedule or a report

@@ -236,6 +236,13 @@ def test_a_name_gives_a_stopped_job_to_no_other_slurm_job_with_another_seed(pyth
     assert (named.status, named.printed("began")) == (0, [saved_step(first)]), named.output
 
 
+def test_a_script_that_writes_maxsize_for_never_continues(python, tmp_path):
+    write(tmp_path, save_every="sys.maxsize", more="config={'checkpoints_kept': sys.maxsize}")
+    first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
+    second = python(tmp_path, **slurm(1))
+    assert (second.status, second.printed("began")) == (0, [saved_step(first)]), second.output
+
+
 def test_new_pods_and_a_new_date_continue_but_an_edit_does_not(python, tmp_path):
     write(tmp_path, before="import helper", loss="helper.SCALE * " + LOSS)
     (tmp_path / "helper.py").write_text("SCALE = 1")
