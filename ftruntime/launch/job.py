@@ -159,7 +159,7 @@ class LaunchedJob:
         self._is_superseded = self._has_joined = self._has_said_quorum = False
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.close)
-            refuse_live_folder(folder)
+            refuse_live_folder(folder, options.checkpoints)
             if options.resume:
                 script, has_lives = options.script or options.command, (folder / "lives").exists()
                 begin_launch(options.resume, script, folder, has_lives, options.is_default_folder)

@@ -156,11 +156,14 @@ def _take_over(place: Path, launch: Launch, own: Jobs, strangers: Collection[str
         propose_note(place, launch.job_id, here)
 
 
-def refuse_live_folder(folder: Path) -> None:
-    """Raise ConfigError if the job of ``folder`` runs in a copy of it, or on a host with its own locks."""
+def refuse_live_folder(folder: Path, given: str = "") -> None:
+    """Raise ConfigError if the job of ``folder`` runs in a copy of it, or on a host with its own locks. A
+    killed job's sign may have moved with its checkpoints, to the place that is now ``given``."""
     with contextlib.suppress(OSError):  # the test of the storage reports that
         if job_id := read_launch(folder).job_id:
-            _refuse_live(checkpoints_of(folder), job_id)
+            _refuse_live(place := checkpoints_of(folder), job_id)
+            if given and location(given) != place:
+                _refuse_live(location(given), job_id)
 
 
 def _refuse_live(place: Path, job_id: str) -> None:

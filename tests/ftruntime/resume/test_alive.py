@@ -94,3 +94,17 @@ def test_a_launcher_with_its_own_folder_of_one_path_takes_no_live_job(holder, tm
         os.kill(child, signal.SIGKILL)
     launch()
     assert not list(tmp_path.glob("alive-*"))
+
+
+@pytest.mark.real_time
+def test_a_killed_job_continues_where_its_checkpoints_were_moved(holder, tmp_path):
+    folder, moved = tmp_path / "run", tmp_path / "moved"
+    choose_checkpoints(folder, str(tmp_path), ["train.py"])
+    os.kill(holder(leaves=False, job_id=job_id_of(folder)), signal.SIGKILL)
+    moved.mkdir()
+    shutil.move(*tmp_path.glob("alive-*"), moved)
+    refuse_live_folder(folder, str(moved))
+    sign = Sign(choose_checkpoints(folder, str(moved), ["train.py"]), job_id_of(folder))
+    sign.hold()
+    sign.close()
+    assert not list(moved.glob("alive-*"))
