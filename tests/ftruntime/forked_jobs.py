@@ -46,10 +46,15 @@ class Forked:
         gc.freeze()  # a child that collects an earlier job's TCPStore waits for a thread that it lacks
         self._child = child = multiprocessing.get_context("fork").Process(target=run)
         child.start()
-        self.pid, self.kill, self.terminate, self.wait = child.pid, child.kill, child.terminate, child.join
+        self.pid, self.kill, self.terminate = child.pid, child.kill, child.terminate
 
     def poll(self) -> int | None:
         return self._child.exitcode
+
+    def wait(self, timeout: float) -> int | None:
+        if self.poll() is None:  # a join also waits for the pipe that the rank's own children inherit
+            self._child.join(timeout)
+        return self.poll()
 
 
 def run_job(main: Callable[[], None], ranks: int, folder: Path, **options: Any) -> int:
