@@ -62,7 +62,9 @@ def test_a_replica_with_another_argument_also_recomputes_present_steps(forked, n
 @pytest.mark.parametrize("name", ["wrong_copy", "wrong_shard"])
 def test_one_wrong_rank_is_named_at_the_first_start_and_at_a_restart(forked, name):
     text = output(forked / name)
-    refusals = re.findall(r"\] rank (\d)/0 .* not admitted: .* of rank (\d) on [^ ,]+, the (\w+)", text)
+    refusals = re.findall(
+        r"\] rank 0 of replica (\d) .*not admitted: .* of rank (\d) on [^ ,]+, the (\w+)", text
+    )
     assert refusals == [("1", "1", "local")] * 2, text
     assert set(re.findall(r"life (\d) trains", text)) == {"1", "3"}
     assert "compute other gradients" not in text
@@ -70,7 +72,7 @@ def test_one_wrong_rank_is_named_at_the_first_start_and_at_a_restart(forked, nam
 
 def test_a_resume_survives_lost_baselines_and_a_change_of_all_replicas_but_finds_a_wrong_host(forked):
     text = output(forked / "resumed")
-    assert re.findall(r"\] rank (\d)/0 .* not admitted", text) == ["0"], text
+    assert re.findall(r"\] rank 0 of replica (\d) .* not admitted", text) == ["0"], text
     assert "ignores a baseline" in text and "compute other gradients" not in text
     assert re.findall(r"replica 1 has updated \[(.*?)\]", text) == list("12345"), "hooks run once in a step"
 
