@@ -140,6 +140,10 @@ class Hosts(Protocol):
         """Return what a living rank has noted of its slow start, if that can be read here."""
         return None
 
+    def exclude(self, node: str, reason: str) -> None:
+        """Give no further ranks to the host of ``node``, on which a replica keeps failing."""
+        return
+
     def blame(self, replica: Replica, failure: Failure) -> None:
         """Hold the diagnosed ``failure`` against the hosts of its culprits."""
         return

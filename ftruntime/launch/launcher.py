@@ -339,6 +339,9 @@ class Launcher:
         self.reporter.failed(replica, failure)
         replica.failed_at = time.time()
         verdict = self._supervisor.failed(replica.number, failure, self._loop.now())
+        if verdict.bad_node:  # now, since a rank on a bad host may never exit
+            reason = f"replica {replica.number} keeps failing there: {verdict.reason}"
+            self._hosts.exclude(verdict.bad_node, reason)
         if not verdict.grace_s:
             self._kill(replica, replica.life)
             return

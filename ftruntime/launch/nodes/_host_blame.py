@@ -56,12 +56,12 @@ class HostBlame:
         record = self._records[node.host]
         is_restarted = record.node != node.name  # each start of a node has a new name
         if node.report.unfit:
-            self._exclude(node.name, "check", node.report.unfit)
+            self.exclude(node.name, "check", node.report.unfit)
         elif record.excluded_by == "check" or (record.excluded_by == "failures" and is_restarted):
             self._records.note(node.host, excluded_by="", reason="")
             inform(f"host {node.host} is used again")
 
-    def _exclude(self, node: str, by: Excluder, reason: str) -> None:
+    def exclude(self, node: str, by: Excluder, reason: str) -> None:
         host = self._fleet.hosts[node]
         before = self._records[host].excluded_by
         # A failed check replaces the launcher's own reasons, so that the host returns once the check passes.
@@ -71,9 +71,6 @@ class HostBlame:
 
     def blame(self, replica: Replica, failure: Failure) -> None:
         fleet, status, fault = self._fleet, self._view[replica].status, failure.fault
-        if status.verdict.bad_node:
-            reason = f"replica {replica} keeps failing there: {status.verdict.reason}"
-            self._exclude(status.verdict.bad_node, "failures", reason)
         parts = {fleet.part(replica, position): position for position in failure.culprits}
         if not (parts and self._view.supervisor.may_blame(replica)):
             return
@@ -99,7 +96,7 @@ class HostBlame:
             if part.assignment.first or not (fleet.job.torchrun and fleet.job.torchrun.master):
                 fleet.unseat(part)  # but a script may count on rank 0 at --master-addr
             if is_proved:
-                self._exclude(part.node, "hardware", reason)
+                self.exclude(part.node, "hardware", reason)
 
     def clear(self, passed: Step | None) -> None:
         if self._withdrawals:

@@ -189,6 +189,9 @@ class NodePool(Hosts):
     def computes(self, replica: Replica) -> bool:
         return any(node.report.computes for node in self._fleet.running(replica))
 
+    def exclude(self, node: str, reason: str) -> None:
+        self._blame.exclude(node, "failures", reason)
+
     def blame(self, replica: Replica, failure: Failure) -> None:
         self._blame.blame(replica, failure)
 

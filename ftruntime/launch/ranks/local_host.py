@@ -152,7 +152,9 @@ class LocalHost(Hosts):
             known = rank_of(position), host_name(), "", rank.process.pid, False
             # The loop hands out one exit at a time, and the first may only have followed from another.
             if rank.process.poll() is not None:
-                return RankReport(*known, *astuple(self.exit_of(replica, position))[1:])
+                ended = self.exit_of(replica, position)
+                # NVML may report the Xid that has killed a rank only after its exit.
+                return RankReport(*known, *astuple(replace(ended, failure=rank.with_xid(ended.failure)))[1:])
             # A stalled folder must not hold up the kill of a hung replica, so read only what is diagnosed.
             if not self._lives[replica].heartbeats.has_raised(position):
                 return RankReport(*known)
