@@ -23,7 +23,7 @@ from faultinject.checker import check
 from faultinject.journals.refusal import Uncheckable
 from faultinject.journals.run_log import streamed_log
 from ftruntime.health.failure_causes import FailureCause
-from ftruntime.launch._history import read_history
+from ftruntime.launch.history import read_history
 
 from . import _schedules
 from ._trial import Trial

@@ -21,7 +21,7 @@ from ftruntime.launch.hook import HOOK, hook_variables
 from ftruntime.launch.ranks.forks import PR_SET_CHILD_SUBREAPER
 
 from ..gpu import management
-from ..gpu._build import build_backend
+from ..gpu.build import build_backend
 from ..gpu.models import VISIBLE_DEVICES
 from ._orphans import child_pids
 from ._sandbox import Sandbox

@@ -13,9 +13,9 @@ from typing import Final
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.observe import echo
 
-from ..gpu._build import backend_needs_compiling
+from ..gpu.build import backend_needs_compiling
 
-MOCK: Final = "from emulator.gpu._build import build_backend; build_backend()"
+MOCK: Final = "from emulator.gpu.build import build_backend; build_backend()"
 FTAR_LOOP: Final = "from ftruntime.ftar.native.loop import library; library()"
 
 

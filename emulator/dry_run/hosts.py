@@ -23,7 +23,7 @@ from faultinject.run_faults import DRAWN_KINDS
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.launch.command import run_job
 from ftruntime.launch.job import Options
-from ftruntime.launch.nodes._own_folder import OWN_FOLDER
+from ftruntime.launch.nodes.own_folder import OWN_FOLDER
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.memory import host_bytes
 

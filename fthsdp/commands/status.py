@@ -14,7 +14,7 @@ from rich.live import Live
 from rich.table import Column, Table
 from rich.text import Text
 
-from ftruntime.launch._replica_history import FINISHED, ReplicaHistory, replica_history
+from ftruntime.launch.replica_history import FINISHED, ReplicaHistory, replica_history
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe import status_text as text
 from ftruntime.observe.serve import LivePage

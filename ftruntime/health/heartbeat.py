@@ -61,7 +61,7 @@ class Cleanup(msgspec.Struct, frozen=True):
     """Describes the ranks that have left their loop, or have failed, and have not exited.
 
     error:  the earliest of their errors
-    waits:  all of them only wait, for other ranks or for threads (``launch/ranks/_exit_watch.py``)
+    waits:  all of them only wait, for other ranks or for threads (``launch/ranks/exit_watch.py``)
     """
 
     error: RankError | None = None

@@ -36,8 +36,9 @@ from ftruntime.resume.experiment import slurm_attempt
 
 from ..control import step_ledgers
 from ..control.step_ledgers import StepLedgers, read_ledgers
-from . import _history, lost_time
-from ._history import History, HistoryKeeper, Save, read_history
+from . import lost_time
+from .history import FILE as HISTORY_FILE
+from .history import History, HistoryKeeper, Save, read_history
 from .lost_time import Totals, read_totals
 from .nodes.host_records import HostRecord, HostRecords
 
@@ -58,7 +59,7 @@ class Handover(msgspec.Struct, frozen=True):
 class Continuity:
     """Links the job in ``folder`` to its earlier launches, which have used ``place``. Make it once the first
     checkpoint ``begin_with`` is chosen, and before the ``Launcher``, which reads the files that it writes.
-    It shows later launches that this one lives, unless it ``has_term``, which those end (``_terms.py``)."""
+    It shows later launches that this one lives, unless it ``has_term``, which those end (``terms.py``)."""
 
     def __init__(self, folder: Path, place: Path, begin_with: str, has_term: bool = False) -> None:
         launch = read_launch(folder)
@@ -122,7 +123,7 @@ class Continuity:
 
     def _adopt(self, handover: Handover) -> None:
         if handover.history.launches or handover.history.base:
-            write_note(self._lives / _history.FILE, handover.history)
+            write_note(self._lives / HISTORY_FILE, handover.history)
             write_note(self._lives / step_ledgers.FILE, handover.ledgers)
         hosts = HostRecords(self._lives.parent)
         for host in handover.excluded.keys() - hosts.all.keys():

@@ -19,7 +19,7 @@ from ftruntime.observe.observed_event import ObservedEvent
 from ftruntime.observe.settings import Observe, observed
 from ftruntime.protocol.errors import ConfigError
 
-from ._history import History, Save
+from .history import History, Save
 from .lost_time import Totals
 
 if TYPE_CHECKING:

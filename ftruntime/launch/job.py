@@ -70,14 +70,12 @@ from ftruntime.wire.ends import family
 from ..control.candidates import candidate_of, replica_failed
 from ..control.preflight import refuse_second
 from ._continuity import Continuity
-from ._history import Ending
-from ._resume import RECORDS, begin_launch, checked_words, end_launch, next_arguments
 from ._store_history import watch_history
-from ._terms import Term
+from .history import Ending
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
 from .launcher import Launcher
-from .nodes._roll_call import RollCall, listen_error
 from .nodes.node_pool import NodePool
+from .nodes.roll_call import RollCall, listen_error
 from .ranks.error_output import ErrorOutput
 from .ranks.families import Families
 from .ranks.local_host import LocalHost
@@ -87,11 +85,13 @@ from .ranks.processes import raise_file_limit
 from .ranks.signals import after_last_save, on_notice
 from .ranks.torchrun import RankLogs, Torchrun
 from .ranks.warm_ranks import WarmRanks
+from .resume import RECORDS, begin_launch, checked_words, end_launch, next_arguments
 from .rules.failure import Ended
 from .rules.job_view import JobView, ReplicaView
 from .rules.outcome import Interruption, LastFacts, has_succeeded, loses_steps, outcome
 from .rules.supervisor import FINAL, Limits, ProcessState
 from .store import SupervisedStore
+from .terms import Term
 
 MARGIN_S: Final = 2.0  # after the ranks' own time limit for a notice
 PRINTERS: Final = {"info": inform, "warning": say, "error": say_error}

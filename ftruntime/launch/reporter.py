@@ -18,8 +18,8 @@ from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, 
 from ftruntime.protocol.ids import Step
 from ftruntime.wire import Loop
 
-from ._history import HistoryKeeper
 from ._monitoring import Monitoring, Snapshot
+from .history import HistoryKeeper
 from .hosts import Hosts, LifeReport
 from .lost_time import LostTime
 from .rules.diagnosis import describe_exit

@@ -24,7 +24,7 @@ from ftruntime.stores.claim import is_claimed
 from ftruntime.stores.durable import LOG
 from ftruntime.stores.query import CONNECT, Connect, Unreachable, connect, look
 
-from ._history import Ending, History, read_history
+from .history import Ending, History, read_history
 from .lost_time import read_totals
 from .nodes.host_records import HostRecords
 

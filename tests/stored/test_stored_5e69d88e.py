@@ -13,7 +13,7 @@ from ftruntime.checkpoints.runs import read_run
 from ftruntime.control.step_ledgers import read_ledgers
 from ftruntime.launch import _stall_note
 from ftruntime.launch._continuity import Handover
-from ftruntime.launch._history import read_history
+from ftruntime.launch.history import read_history
 from ftruntime.launch.lost_time import read_totals
 from ftruntime.launch.rules.stalls import SoundStalls
 from ftruntime.system.formats import HEADER_BYTES, header

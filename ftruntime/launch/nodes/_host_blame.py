@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from ftruntime.launch.ranks.processes import rank_of
-from ftruntime.launch.rules._cut_off import SUSPECT_S, CutOffHosts, Remedy
+from ftruntime.launch.rules.cut_off import SUSPECT_S, CutOffHosts, Remedy
 from ftruntime.launch.rules.failure import Failure
 from ftruntime.launch.rules.job_view import JobView
 from ftruntime.launch.rules.supervisor import Blame

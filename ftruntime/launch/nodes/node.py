@@ -1,7 +1,7 @@
 """``fthsdp node``: runs the ranks that a launcher assigns to this host, or waits as a spare.
 
 Ranks end with this process. They do not end with the launcher: a restarted launcher adopts them. A launcher
-of a later term (``launch/_terms.py``) cannot, so they save and exit when this node meets one.
+of a later term (``launch/terms.py``) cannot, so they save and exit when this node meets one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from ftruntime.health.failure_record import JOB_REFUSED, FailureRecord
 from ftruntime.health.heartbeat import Vitals
 from ftruntime.health.limits import HANG_S, compile_cache_bytes, hang_seconds, notice_seconds
 from ftruntime.health.step_count import StepCount
-from ftruntime.launch._resume import judge_on_node
 from ftruntime.launch.hosts import Assignment, RankExit
 from ftruntime.launch.ranks.error_output import ErrorOutput
 from ftruntime.launch.ranks.families import Families
@@ -38,6 +37,7 @@ from ftruntime.launch.ranks.processes import Process, kill_all, raise_file_limit
 from ftruntime.launch.ranks.signals import after_last_save
 from ftruntime.launch.ranks.torchrun import RankLogs, Torchrun
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
+from ftruntime.launch.resume import judge_on_node
 from ftruntime.launch.rules.join_deadline import LOOKS
 from ftruntime.observe import inform, say, say_error
 from ftruntime.observe._uncheckable import copy_loss
@@ -48,9 +48,9 @@ from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
 
-from ._own_folder import forget_config, own_folder, read_config, refusal_of_own_folder
 from .compile_caches import CompileCaches, cache_folders
 from .node_messages import HEARTBEAT_S, CopyCaches, JobOver, NodeOrder, NodeReport
+from .own_folder import forget_config, own_folder, read_config, refusal_of_own_folder
 
 SILENT_S: Final = 10.0  # the node reconnects if the launcher's host acknowledges nothing for this long
 REPEAT_S: Final = 10.0  # interval between messages about an unreachable launcher

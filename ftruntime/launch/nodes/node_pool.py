@@ -42,11 +42,11 @@ from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIden
 from ._fleet import Fleet, Joined, Part
 from ._host_blame import HostBlame
 from ._liveness import Liveness
-from ._own_folder import note_at_launcher, refusal_of_own_folder
 from ._placement import Placement, Seats, gpus_of
 from ._report_reader import Advance, ReportReader, decode_report
 from .host_records import HostRecords
 from .node_messages import HEARTBEAT_S, Action, CopyCaches, JobOver, NodeOrder, NodeReport
+from .own_folder import note_at_launcher, refusal_of_own_folder
 
 BATCH_NODES: Final = 1024  # from so many nodes on, their reports are read in batches
 BATCH_S: Final = 0.01  # between two batches, and so the most by which one delays any event

@@ -61,7 +61,7 @@ def script_ended(error: BaseException | None) -> None:
 
 def _watch_start(is_fork: bool) -> None:
     from ...observe.start_watch import start_watch
-    from ._exit_watch import exit_watch
+    from .exit_watch import exit_watch
 
     step_counter.start()
     start_watch.start()

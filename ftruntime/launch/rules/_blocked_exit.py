@@ -1,7 +1,7 @@
 """Decides when a replica is ended in which a rank has raised an error, and cannot exit. It does no I/O.
 
 Had that rank exited, the launcher would have killed the others. So those in their loop are not waited for.
-Each rank that has left its loop must *wait* (``launch/ranks/_exit_watch.py``), and none may advance, for
+Each rank that has left its loop must *wait* (``launch/ranks/exit_watch.py``), and none may advance, for
 ``timeouts.round``. A rank that runs the script's own code, as in a handler that saves, holds the clock. So
 does one in ``job.pause()``, since the others may have left their loop by an exception that they will catch.
 

@@ -30,7 +30,7 @@ from ftruntime.health.failure_record import (
     write_failure,
 )
 from ftruntime.health.heartbeat import RankError
-from ftruntime.launch.ranks._exit_watch import exit_watch, is_clean_exit
+from ftruntime.launch.ranks.exit_watch import exit_watch, is_clean_exit
 from ftruntime.launch.ranks.launched_rank import script_end_hooks
 from ftruntime.observe import echo, say, say_error
 from ftruntime.observe._error_lines import cause_and_status, line_of, line_of_script

@@ -30,7 +30,7 @@ from emulator.dry_run.first_use import compiling_ahead
 from emulator.dry_run.placeholder_ranks import _process_count
 from emulator.dry_run.progress import Progress, ProgressWatch, write_commit, write_progress
 from emulator.dry_run.settings import MAX_PROCESSES, DryRunSettings, faults_and_ranks, script_ranks, unfolded
-from emulator.gpu._build import build_backend
+from emulator.gpu.build import build_backend
 from faultinject import POINTS, JobShape, Schedule, dump, kind_of
 from faultinject import vocabulary as v
 from faultinject.run_faults import (

@@ -20,9 +20,9 @@ from ftruntime.checkpoints.object_path import location
 from ftruntime.checkpoints.rotation import settle
 from ftruntime.checkpoints.runs import INITIAL, Run, origin_of, run_of, write_run
 from ftruntime.launch._continuity import Continuity
-from ftruntime.launch._history import HistoryKeeper
-from ftruntime.launch._terms import Term
+from ftruntime.launch.history import HistoryKeeper
 from ftruntime.launch.lost_time import Totals
+from ftruntime.launch.terms import Term
 from ftruntime.log.noted_config import CONFIG
 from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.head import MILESTONE, Checkpoint, Commit

@@ -19,9 +19,9 @@ from ftruntime.checkpoints.runs import Run, origin_of, run_of, write_run
 from ftruntime.control import step_ledgers
 from ftruntime.control.step_ledgers import StepLedgers
 from ftruntime.launch._continuity import Continuity
-from ftruntime.launch._history import HistoryKeeper
-from ftruntime.launch._terms import Term
+from ftruntime.launch.history import HistoryKeeper
 from ftruntime.launch.lost_time import Totals, read_totals
+from ftruntime.launch.terms import Term
 from ftruntime.protocol.config import JobConfig, Origin
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.head import Checkpoint, Commit, Rollback

@@ -17,7 +17,7 @@ from ftruntime.health.failure_record import COMPUTES_DIFFERENTLY, DAMAGED_CHECKP
 from ftruntime.health.heartbeat import Cleanup, RankError, Slot
 from ftruntime.health.step_count import StepCount, step_counter
 from ftruntime.launch.hosts import LifeReport, RankReport
-from ftruntime.launch.ranks import _exit_watch, traffic
+from ftruntime.launch.ranks import exit_watch, traffic
 from ftruntime.launch.ranks.families import WORKING_BYTES_PER_S, WORKING_SHARE
 from ftruntime.launch.rules.diagnosis import diagnose
 from ftruntime.launch.rules.failure import Failure
@@ -36,7 +36,7 @@ class Rank:
     """Lets the test's thread be a rank's, and runs the ticks of its watch without their pauses."""
 
     def __init__(self):
-        self.slot, self.watch = Slot.create(0), _exit_watch.ExitWatch()
+        self.slot, self.watch = Slot.create(0), exit_watch.ExitWatch()
 
     def tick(self, count=1, before=lambda: None):
         """Return in which of ``count`` ticks the rank has advanced."""
@@ -318,11 +318,11 @@ POOL = """
 import os, queue, threading, time
 from concurrent.futures import ThreadPoolExecutor
 from ftruntime.health.heartbeat import VARIABLE, Slot
-from ftruntime.launch.ranks import _exit_watch
+from ftruntime.launch.ranks import exit_watch
 from tests.ftruntime.launch.test_exit_watch import describe
 
-_exit_watch.TICK_S, _exit_watch.SCAN_SHARE = 0.02, 1e9
-slot, watch = Slot.create(0), _exit_watch.exit_watch
+exit_watch.TICK_S, exit_watch.SCAN_SHARE = 0.02, 1e9
+slot, watch = Slot.create(0), exit_watch.exit_watch
 os.environ[VARIABLE] = slot.address
 batches, has_saved, has_uploaded = queue.Queue(1), threading.Event(), threading.Event()
 

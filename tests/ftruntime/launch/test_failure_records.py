@@ -9,7 +9,7 @@ from faultinject.journals.kills import is_presumed, with_causes
 from ftruntime.driver.process import AGAIN
 from ftruntime.health.failure_causes import WHOLE_JOB, FailureCause, JobFailure, Limit
 from ftruntime.health.failure_record import HANG, FailureRecord
-from ftruntime.launch._history import FILE, MAX_FAILURES, HistoryKeeper, read_history
+from ftruntime.launch.history import FILE, MAX_FAILURES, HistoryKeeper, read_history
 from ftruntime.launch.hosts import LifeReport, RankReport
 from ftruntime.launch.rules.diagnosis import diagnose
 from ftruntime.launch.rules.failure import Cause, Ended, Failure

@@ -33,8 +33,8 @@ from ftruntime.launch.nodes.node_messages import NodeReport
 from ftruntime.launch.ranks import locality
 from ftruntime.launch.ranks.local_ranks import JobSpec
 from ftruntime.launch.ranks.processes import REAL_RANKS
-from ftruntime.launch.rules._cut_off import CutOffHosts, Remedy
 from ftruntime.launch.rules.blame import blame
+from ftruntime.launch.rules.cut_off import CutOffHosts, Remedy
 from ftruntime.launch.rules.failure import Failure
 from ftruntime.launch.rules.placement import Host, is_scattered, place_replica
 from ftruntime.launch.run_status import RunStatus

@@ -19,8 +19,8 @@ import yaml
 from prometheus_client import generate_latest
 
 from emulator.virtual.workers.ports import free_port
-from ftruntime.launch._history import History, Save
 from ftruntime.launch._monitoring import Monitoring, Snapshot, metrics
+from ftruntime.launch.history import History, Save
 from ftruntime.launch.lost_time import Totals
 from ftruntime.observe import _background_log
 from ftruntime.observe.observed_event import ObservedEvent

@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from emulator.virtual.workers.ports import free_port
 from fthsdp.commands.status import status
 from ftruntime.checkpoints.notes import write_note
-from ftruntime.launch._history import FILE, Ending, read_history
+from ftruntime.launch.history import FILE, Ending, read_history
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.stores import at_rest
 from tests.ftruntime.stores.served import TOKEN, Embedded

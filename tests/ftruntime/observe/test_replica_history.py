@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from fthsdp.commands import status as command
 from ftruntime.health.failure_causes import JobFailure
-from ftruntime.launch._history import HistoryKeeper
-from ftruntime.launch._replica_history import replica_history
+from ftruntime.launch.history import HistoryKeeper
+from ftruntime.launch.replica_history import replica_history
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe.serve import LivePage
 from ftruntime.protocol import store as s

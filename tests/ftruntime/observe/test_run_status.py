@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from fthsdp.commands import status as command
 from ftruntime.checkpoints.notes import write_note
 from ftruntime.launch import run_status
-from ftruntime.launch._history import FILE, Ending, History
+from ftruntime.launch.history import FILE, Ending, History
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.observe import Report
 from ftruntime.observe.disk import full_disk

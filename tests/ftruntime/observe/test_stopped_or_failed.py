@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from fthsdp import Trainer
 from fthsdp.commands.status import status
 from ftruntime.health.failure_causes import FailureCause, JobFailure
-from ftruntime.launch._history import HistoryKeeper
+from ftruntime.launch.history import HistoryKeeper
 from ftruntime.launch.job import LaunchedJob, Options
 from ftruntime.launch.run_status import RunStatus
 from ftruntime.protocol import store as s

@@ -34,7 +34,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from ftruntime.health import step_count
-from ftruntime.launch import _resume
+from ftruntime.launch import resume
 from ftruntime.launch.ranks.launched_rank import prepare_rank
 from ftruntime.launch.rules.failure import Cause, Ended, Failure
 from ftruntime.launch.rules.plain_script import PlainScript
@@ -319,7 +319,7 @@ def live(habits, life, arguments, earlier, kill, victim):
         "MASTER_ADDR": "",
         "MASTER_PORT": "0",
     }
-    shared |= {SAVE_RECORDS: str(Path("run", _resume.RECORDS).absolute())}
+    shared |= {SAVE_RECORDS: str(Path("run", resume.RECORDS).absolute())}
     shared |= {step_count.EARLIER: json.dumps(earlier) if earlier else ""}
     children = []
     for rank, peer in enumerate(peers):
@@ -347,7 +347,7 @@ def live(habits, life, arguments, earlier, kill, victim):
 
 def next_arguments(habits, rule):
     with contextlib.redirect_stderr(io.StringIO()):
-        return _resume.next_arguments(habits.text, ["train.py"], Path("run").absolute(), rule)
+        return resume.next_arguments(habits.text, ["train.py"], Path("run").absolute(), rule)
 
 
 def contents():

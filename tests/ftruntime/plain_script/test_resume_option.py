@@ -20,8 +20,8 @@ from click.testing import CliRunner
 
 from fthsdp.cli import main
 from ftruntime.health import step_count
-from ftruntime.launch._resume import RECORDS, begin_launch, end_launch, next_arguments
 from ftruntime.launch.command import launch
+from ftruntime.launch.resume import RECORDS, begin_launch, end_launch, next_arguments
 from ftruntime.launch.rules.plain_script import PlainScript
 from ftruntime.plain_script import file_watch
 from ftruntime.plain_script import saves as _saves
@@ -554,7 +554,7 @@ def test_a_new_launch_ends_before_the_script_overwrites_what_it_does_not_load(tm
 def saved(monkeypatch):
     """Lets the folder's records have a checkpoint."""
     newest = SimpleNamespace(file=Path("last.pt"), updates=4)
-    monkeypatch.setattr("ftruntime.launch._resume.newest_checkpoint", lambda *_, **__: newest)
+    monkeypatch.setattr("ftruntime.launch.resume.newest_checkpoint", lambda *_, **__: newest)
 
 
 def test_a_launch_stores_and_prints_no_secret_of_its_arguments(tmp_path, capsys, saved):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ftruntime.launch import _resume
+from ftruntime.launch import resume
 from ftruntime.plain_script import recorder
 from tests.ftruntime.plain_script import saving_scripts
 from tests.ftruntime.plain_script.saving_scripts import CONTINUES, ENDS, ENDS_WITHOUT, search
@@ -26,7 +26,7 @@ def test_histories_that_a_long_search_has_found_end_well():
 @pytest.mark.parametrize(
     ("module", "name", "planted", "finding"),
     [
-        (_resume, "files_at_risk", lambda folder: [], "begins anew"),
+        (resume, "files_at_risk", lambda folder: [], "begins anew"),
         (recorder, "read_resumed", lambda folder: None, ""),  # saves before the first step go unrecorded
     ],
 )

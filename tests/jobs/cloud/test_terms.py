@@ -15,11 +15,11 @@ from ftruntime.checkpoints.catalogue import RECORDED, durable
 from ftruntime.checkpoints.inventory import choose_checkpoints
 from ftruntime.checkpoints.jobs import renew_note
 from ftruntime.checkpoints.runs import Run, write_run
-from ftruntime.launch import _terms
-from ftruntime.launch._terms import Term
+from ftruntime.launch import terms
 from ftruntime.launch.nodes import node
 from ftruntime.launch.nodes.node_pool import NodePool
 from ftruntime.launch.ranks.local_ranks import JobSpec
+from ftruntime.launch.terms import Term
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.resume.first_checkpoint import first_checkpoint
@@ -36,7 +36,7 @@ def term_in(folder, job="job"):
 
 
 def test_a_new_folder_supersedes_the_old_one_which_may_not_return(tmp_path, monkeypatch):
-    monkeypatch.setattr(_terms, "POLL_S", 0.01)
+    monkeypatch.setattr(terms, "POLL_S", 0.01)
     old, hosts = term_in(tmp_path), queue.SimpleQueue()
     assert term_in(tmp_path).identity == old.identity, "a relaunch keeps its term"
     (tmp_path / "run").rename(tmp_path / "old disk")
@@ -56,11 +56,11 @@ def test_a_new_folder_supersedes_the_old_one_which_may_not_return(tmp_path, monk
 
 
 def test_of_two_launchers_that_begin_a_term_together_one_is_refused(tmp_path, monkeypatch):
-    def lose_race(file, note, create=_terms.create_note):
-        create(file, _terms.TermNote(("another id",), "quicker-host"))
+    def lose_race(file, note, create=terms.create_note):
+        create(file, terms.TermNote(("another id",), "quicker-host"))
         create(file, note)
 
-    monkeypatch.setattr(_terms, "create_note", lose_race)
+    monkeypatch.setattr(terms, "create_note", lose_race)
     with pytest.raises(ConfigError, match="quicker-host"):
         term_in(tmp_path)
 
@@ -90,7 +90,7 @@ def test_a_new_job_takes_no_checkpoint_of_one_that_has_moved_away_from_its_path(
 
 
 def test_a_folder_that_has_run_without_terms_takes_over_no_job_with_the_same_path(tmp_path, monkeypatch):
-    monkeypatch.setattr(_terms, "POLL_S", 0.01)
+    monkeypatch.setattr(terms, "POLL_S", 0.01)
     folder, place, hosts = tmp_path / "run", tmp_path / "bucket", queue.SimpleQueue()
     first = launch(folder, place)[0]
     folder.rename(tmp_path / "first disk")

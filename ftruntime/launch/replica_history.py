@@ -17,7 +17,7 @@ from ftruntime.protocol.register import Register
 from ftruntime.stores import DamagedLog
 from ftruntime.stores.durable import LOG, replayed
 
-from ._history import read_history
+from .history import read_history
 
 FINISHED: Final = "finished"
 Change = tuple[float, list[str]]  # a Unix time, and the state of each replica from then on

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from ftruntime.launch._terms import Term
+from ftruntime.launch.terms import Term
 from ftruntime.observe import inform
 from ftruntime.wire import Connection, Endpoint, Listener, Loop, PeerIdentity, decoder
 
