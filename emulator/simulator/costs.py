@@ -158,6 +158,8 @@ NOTES: Final = f"""\
 - If other hosts can take over, a network outage of over {GRACE_S:g} s may lose the unsaved steps. The limit
   is {HOST_GRACE_S:g} s if only one of the replica's hosts is cut off. A job of one replica is not restarted
   for a shorter freeze.
+- After a whole job on nodes is killed, a launch with an edited script or other settings waits as for a
+  replica that exits without the store's knowledge.
 - Where a shard of an iterable dataset ends, a step waits for a few storage calls, each for at most \
 {STORAGE_CALL_S:g} s.
 - A hang is *outside the measured steps* if it comes during a start or its first step, after the loop, or in a

@@ -60,6 +60,7 @@ class Scheduler:
         self.judge = Judge(history, self.cluster)
         self.injected: list[str] = []
         self._killed_replicas = 0
+        self._edits = self._trained_edits = ""  # of the script now, and when it last trained a step
         self._cached: set[tuple[Process, str]] = set()  # who has which checkpoint in its cache
         processes.interpreter.names["probe"] = lambda: Probe(self.judge, self._injector)
         disk.hazards.append(self._take_time)
@@ -81,13 +82,15 @@ class Scheduler:
         judge.begin_launch(launch)
         for change in launch.changes:
             Operator(judge).prepare(change)
-        edits = "".join(EDITS.get(change, "") for change in launch.changes)
+        self._edits = "".join(EDITS.get(change, "") for change in launch.changes)
         program = PROGRAM.format(script=self._history.script)
-        disk.put(f"{ROOT}/{SCRIPT}", File((edits + program).encode()))
+        disk.put(f"{ROOT}/{SCRIPT}", File((self._edits + program).encode()))
         self._injector = Injector(judge, launch.faults, self.injected)
         is_trained = False
         for _ in range(MOST_SUBMISSIONS):
             status = self._submit(launch)
+            if judge.account.trainers:
+                self._trained_edits = self._edits
             is_trained = status is not None and judge.ended(status)
             is_last = is_trained or not launch.requeues or "typo" in launch.changes
             if judge.is_broken:
@@ -112,7 +115,10 @@ class Scheduler:
             "scheduler", f"[submits {launch.replicas} x {launch.ranks} ranks, until step {launch.until}]"
         )
         judge.submitted()
-        if launch.replicas < self._killed_replicas:  # this launch cannot know that the others are dead
+        # A launch cannot know that replicas are dead if it lacks them, or if nodes may have kept them. An
+        # edited script must know it, since it may be another experiment.
+        is_unsure = launch.way == "nodes" and self._edits != self._trained_edits
+        if self._killed_replicas > (1 if is_unsure else launch.replicas):
             judge.faults.charge(costs.UNHEARD_EXIT)
         self._injector.effects.submitted()
         cluster.submit()
