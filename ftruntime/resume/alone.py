@@ -301,12 +301,12 @@ def _named(start: Start, given: StoredJob, jobs: Jobs, retrained: StoredJob | No
     return Choice(Action.BEGIN, message=f"{why}, so this one begins at step 0")
 
 
-def cannot_tell(why: str, candidates: Jobs) -> Choice:
+def cannot_tell(why: str, candidates: Jobs, way: str = "set") -> Choice:
     """Return the refusal of a start without a launcher, which may be of any of ``candidates``."""
     first, *others = (shlex.quote(newest([job])) for job in candidates)
     more = f" (or {', '.join(others)})" if others else ""
     message = (
-        f"this start may or may not be the job of {first}, since {why}: to continue that, set "
+        f"this start may or may not be the job of {first}, since {why}: to continue that, {way} "
         f"FTHSDP_BEGIN_WITH={first}{more}; to begin at step 0, give this Trainer another job=, or set "
         "FTHSDP_CHECKPOINTS to a new folder"
     )

@@ -274,8 +274,7 @@ class Restarts:
         unfinished = [job for job in self._choice.twins if state_of(job) is not State.FINISHED]
         if not (is_other and unfinished):
             return cannot_tell(why, self._choice.own).message
-        way = "give each Trainer its own job=, and set FTHSDP_BEGIN_WITH"
-        return cannot_tell(why, unfinished).message.replace("set FTHSDP_BEGIN_WITH", way)
+        return cannot_tell(why, unfinished, "give each Trainer its own job=, and set").message
 
     def leave(self) -> None:
         if self._sign is not None:
