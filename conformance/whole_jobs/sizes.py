@@ -22,7 +22,7 @@ LOWERED: Final[dict[str, dict[str, float]]] = {
     "driver.ring_bytes": {"NORM_ELEMENTS": 100, "CACHED_SQUARES": 32},
     "ftar.device.flags": {"EXACT_BYTES": 256},
     "ftar.library._bfloat16": {"FIRST_ELEMENTS": 24},
-    "memory": {"MAPPED": 1024, "FAULTED_BYTES": 4096},
+    "system.memory": {"MAPPED": 1024, "FAULTED_BYTES": 4096},
     "protocol.geometry": {"PIPELINED_BYTES": 128},
     "train.checkpoints.dcp_storage": {"ONE_INDEX_RANKS": 1},
     "train.checkpoints.linking": {"LINKED_BYTES": 0},

@@ -29,7 +29,7 @@ import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from emulator.workers.ports import free_port
+from emulator.virtual.workers.ports import free_port
 
 if __package__:
     from . import store_4eab3f2 as earlier

@@ -20,8 +20,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from unittest import mock
 
-from emulator.workers.ports import free_port
-
+from emulator.virtual.workers.ports import free_port
 from tests.ftruntime.checkpoints.s3 import BUCKET, S3Server
 from tests.processes import FTHSDP
 

@@ -14,7 +14,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from conformance.checker import LogReader
+from faultinject.checker import LogReader
 
 TRAINING = Path(__file__).resolve().with_name("training_4eab3f2.py")
 FTHSDP = [sys.executable, "-c", "from fthsdp.cli import main; main()"]

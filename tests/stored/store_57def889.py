@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
-from emulator.workers.ports import free_port
+from emulator.virtual.workers.ports import free_port
 
 if __package__:
     from . import store_4eab3f2 as earlier

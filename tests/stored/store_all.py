@@ -22,8 +22,8 @@ from pathlib import Path
 from unittest import mock
 
 import msgspec
-from conformance.checker import LogReader
 
+from faultinject.checker import LogReader
 from ftruntime.protocol.store import View
 from ftruntime.stores import DurableRegister, durable, history_of
 
@@ -132,7 +132,7 @@ def validation(out: Path) -> dict:
         (out / name).write_text(text)
     ran(*FTHSDP, "validate", "job.yaml", "--jobs", "1", "-q", cwd=out)
     (out / "validation/report.html").unlink()
-    read = import_module("faultinject.recorded").read_events
+    read = import_module("emulator.forecast.recorded").read_events
     return {name: msgspec.to_builtins(read(out / name)) for name in ("failures.csv", "sacct.txt")}
 
 

@@ -30,7 +30,7 @@ import tempfile
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
-from emulator.workers.ports import free_port
+from emulator.virtual.workers.ports import free_port
 
 if __package__:
     from . import store_4eab3f2 as earlier
@@ -172,9 +172,9 @@ def places_in(folder):
 
 def histories(folder, numbers=range(HISTORIES)):
     """Store drawn histories as a search stores a failure. The release passes them, so no command would."""
-    from conformance.simulator.client import Simulator
-    from conformance.simulator.draw import numbered
-    from conformance.simulator.reduce import write_failure
+    from emulator.simulator.client import Simulator
+    from emulator.simulator.draw import numbered
+    from emulator.simulator.reduce import write_failure
 
     with closing(Simulator()) as simulator:
         for number in numbers:

@@ -193,7 +193,7 @@ BAD = [
     (["--out", "file"], "is a file; name a folder"),
     (["--out", "mine"], "is not empty and holds no earlier campaign"),
     (["surplus"], "unexpected extra argument (surplus)"),
-    (["--replay", "nowhere.json"], "--replay nowhere.json cannot be read (No such file or directory)"),
+    (["--replay", "nowhere.json"], "--replay nowhere.json: no such file"),
     (["--replay", "file"], "--replay file is no case of a campaign"),
 ]
 

@@ -103,7 +103,7 @@ def test_a_loader_goes_on_without_its_positions_while_their_storage_stalls(tmp_p
         return glob(*arguments)
 
     monkeypatch.setattr(Path, "glob", stalling)
-    for name in ("stalled_disk.WAIT_S", "train.feeds.bookmarks.JOIN_S"):
+    for name in ("checkpoints.stalled_disk.WAIT_S", "train.feeds.bookmarks.JOIN_S"):
         monkeypatch.setattr(f"ftruntime.{name}", 0.05)
     for number in (8, 12, 16):
         marks.save(Bookmark(number, 0, number, b"", "hash"))

@@ -8,7 +8,7 @@ import faultinject
 
 
 def prepare():
-    assert emulator.__all__ and faultinject.KINDS and conformance.broken.Broken
+    assert emulator.__doc__ and faultinject.KINDS and conformance.broken.Broken
     print("prepare", file=sys.stderr)
 
 
