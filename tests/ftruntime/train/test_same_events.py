@@ -46,10 +46,8 @@ for one in job.steps(until=4):
 
 
 def made_in(*folders):
-    """Return the events that the source in ``folders`` constructs. Rehearsals run the real driver."""
-    files = [
-        file for name in folders for file in (ROOT / name).rglob("*.py") if "rehearsal" not in file.parts
-    ]
+    """Return the events that the source in ``folders`` constructs."""
+    files = [file for name in folders for file in (ROOT / name).rglob("*.py")]
     calls = (
         node for file in files for node in ast.walk(ast.parse(file.read_text())) if type(node) is ast.Call
     )
@@ -58,7 +56,7 @@ def made_in(*folders):
 
 
 def test_the_emulator_makes_every_event_that_a_real_process_makes():
-    assert made_in("ftruntime/driver", "ftruntime/train") - made_in("emulator") == ONLY_REAL.keys()
+    assert made_in("ftruntime/driver", "ftruntime/train") - made_in("emulator/virtual") == ONLY_REAL.keys()
 
 
 @pytest.mark.slow
