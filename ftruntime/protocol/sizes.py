@@ -9,9 +9,7 @@ MOST_STREAMS: Final = 1 << 20  # each head has a number for each
 MOST_PROCESSES: Final = 1024  # that one option starts on one machine
 MOST_PARTS: Final = 1 << 16  # slots, ranges or scalars of a rank
 MOST_CHUNKS: Final = 1 << 20  # of an emulated rank's gradients
-MOST_AMOUNT: Final = (
-    10**12
-)  # seconds, GiB and the like in an emulation or a fault, so that products stay finite
+MOST_AMOUNT: Final = 10**12  # seconds, GiB and the like in an emulation or a fault, so products stay finite
 MOST_INTEGER: Final = (1 << 63) - 1  # any other; logs have 64 bits, and scripts write sys.maxsize for "never"
 
 MOST_SETTINGS_MIB: Final = 1  # a file that is typed

@@ -58,5 +58,6 @@ def check_first_data(
     if draws and draws == first.draws and first.replica != me.replica:
         raise job_refusal(
             f"a generator of {type(feed.maker).__name__} draws the same numbers in every replica: draw from "
-            "the global generators of torch, NumPy or random, which the Trainer seeds for each batch"
+            "the global generators of torch, NumPy or random, which the Trainer seeds for each batch; "
+            'config={"same_data": False} accepts it'
         )
