@@ -15,7 +15,7 @@ import msgspec
 from ftruntime.checkpoints.notes import read_note, write_note
 from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
 from ftruntime.observe import say
-from ftruntime.observe.stalls import TOLERANCE, StallClock, cause_words
+from ftruntime.observe.stalls import REMEMBERED, TOLERANCE, StallClock, cause_words
 from ftruntime.observe.status_text import duration
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
@@ -148,7 +148,8 @@ class LostTime:
         self._useful_s += trained_s * share
         self._steps += head.end.step - before.end.step
         self._step = head.end.step
-        if max(len(self._first_durations_s), len(self._held_up_s)) < EARLY_STEPS:
+        # Until the clock remembers all the steps that it can, a few stalls in a row become its usual step.
+        if max(len(self._first_durations_s), len(self._held_up_s)) < REMEMBERED:
             self._early.append(_EarlyStep(self._step, trained_s, trained_s, share, not self._has_committed))
             if outage_s:  # it may have begun while the ranks computed, so ``trained_s`` may be too short
                 self._held_up_s.append(trained_s)
