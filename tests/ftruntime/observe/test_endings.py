@@ -179,7 +179,7 @@ def test_an_external_store_that_lives_on_does_not_hide_the_failure(job):
 def test_the_next_launch_clears_the_record_and_a_kill_after_the_save_leaves_the_job_stopped(job):
     assert job.exit_status(launch(job, "raises", ONE)) == 1
     assert_shown(job, "dead", "the step fails")
-    launcher = launch(job, "endless", ONE)
+    launcher = launch(job, "endless", ONE, "--folder=run")
     job.runs_until((job.folder / "ready").exists)
     found = RunStatus(str(job.folder / "run"), "job").read()
     assert found["status"] == "running" and "ending" not in found
