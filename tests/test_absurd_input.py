@@ -18,6 +18,7 @@ from ftruntime.system.files import read_bounded
 ROOT = Path(__file__).parent.parent
 JOB = "cluster: {gpus: 16}\nmodel: {parameters: 1B, step: 1 s}\nlayout: {replicas: 2}\n"
 MANY = 10**9
+LONG = "9" * 5000  # Python refuses to convert it
 # Each command, and what its refusal says. If a limit were lost, none of these would take much.
 QUICK = {
     "launch --replicas 65537 -- none.py": "65537 is not in the range 1<=x<=65536",
@@ -25,6 +26,16 @@ QUICK = {
     "launch --replicas 2 --ranks 8388609 --ranks-per-node 1": "2 x 8388609 ranks are too many: a job has at",
     "launch --replicas 2 --ranks 513 -- none.py": "1,026 ranks are too many for one host: give a --ranks-per",
     "launch --ranks 1025 --ranks-per-node 1025": "1,025 ranks are too many for one host",
+    f"launch --nnodes {LONG} none.py": "is not supported: give one number",
+    f"launch --nnodes 2 --rdzv-endpoint localhost:{LONG} none.py": "is no HOST:PORT",
+    f"launch --standalone --rdzv-conf join_timeout={LONG} none.py": "give a whole number of seconds",
+    f"launch --replicas {LONG} -- none.py": "'--replicas'",
+    f"launch --store etcd://localhost:{LONG} -- train.py": "is no HOST:PORT",
+    "launch --store etcd://localhost:\N{SUPERSCRIPT TWO} -- train.py": "is no HOST:PORT",
+    f"node localhost:{LONG} -- none.py": "is no HOST:PORT",
+    f"doctor localhost:{LONG}": "is no HOST:PORT",
+    f"run --mock-gpu h100:{LONG} -- train.py": "a host has 1 to",
+    f"run --mock-gpu h100 --ranks {{n}} --vary n={LONG} -- train.py": "--ranks",
     "launch --rest nan -- none.py": "'--rest': nan is no number",
     "launch --rest inf -- none.py": "'--rest': inf is not in the range",
     "run --mock-gpu h100 --replicas 257 -- none.py": "257 is not in the range 1<=x<=256",

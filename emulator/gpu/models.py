@@ -8,6 +8,7 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import is_whole_number
 
 from .timing.recording import MAX_DEVICES
 
@@ -79,7 +80,7 @@ def parse_gpus(text: str) -> tuple[Model, int]:
     name, colon, count = text.lower().partition(":")
     if name not in MODELS:
         raise ConfigError(f"there is no mock GPU {name!r}: choose one of {', '.join(MODELS)}")
-    if colon and not (count.isdecimal() and 0 < int(count) < MAX_DEVICES):
+    if colon and not (is_whole_number(count) and 0 < int(count) < MAX_DEVICES):
         raise ConfigError(f"{text!r}: a host has 1 to {MAX_DEVICES - 1} GPUs, as in {name}:8")
     return MODELS[name], int(count or 1)
 

@@ -25,6 +25,7 @@ from ftruntime.checkpoints.object_path import location
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import is_whole_number
 from ftruntime.system.command_line import UserError
 from ftruntime.wire import Endpoint, checked_token, local_address
 from ftruntime.wire.ends import family
@@ -131,7 +132,7 @@ def _meeting_point(meeting: str | None, listen: bool, interface: str) -> tuple[E
         with socket.create_server((address, 0), family=family(address)) as free:
             return Endpoint(address, free.getsockname()[1]), secrets.token_hex(16)
     host, _, port = meeting.rpartition(":")
-    if not (host and port.isdecimal() and 0 < int(port) < 65536):
+    if not (host and is_whole_number(port) and 0 < int(port) < 65536):
         raise ConfigError(f"{meeting!r} is no HOST:PORT: write for example head:29660")
     if not (token := os.environ.get("FTHSDP_TOKEN", "")):
         raise ConfigError("two hosts need a token: set FTHSDP_TOKEN to the same secret on both")

@@ -17,7 +17,13 @@ from click.core import ParameterSource
 from ftruntime.observe import echo, log_as, say, say_error
 from ftruntime.observe.stderr import never_blocking
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.sizes import MOST_PROCESSES, MOST_RANKS, MOST_REPLICAS, refusal_of_size
+from ftruntime.protocol.sizes import (
+    MOST_PROCESSES,
+    MOST_RANKS,
+    MOST_REPLICAS,
+    is_whole_number,
+    refusal_of_size,
+)
 from ftruntime.stores import FORMS
 from ftruntime.system.command_line import Amount
 from ftruntime.wire import Endpoint, Loop
@@ -239,7 +245,7 @@ def own_node(launcher: str, job: str, interface: str, line: str, *command: str) 
 def launcher_and_token(launcher: str) -> tuple[Endpoint, str]:
     """Return the address in a node's argument, and its token. Raises click.UsageError."""
     host, _, port = launcher.rpartition(":")
-    if not (host and port.isdecimal() and 0 < int(port) < 65536):
+    if not (host and is_whole_number(port) and 0 < int(port) < 65536):
         raise click.UsageError(f"{launcher!r} is no HOST:PORT: name the launcher, as head:{Options.port}")
     if not (token := os.environ.get("FTHSDP_TOKEN")):
         raise click.UsageError("FTHSDP_TOKEN is not set: give the launcher and all nodes the same secret")

@@ -23,6 +23,7 @@ import msgspec
 
 from ftruntime.compat.torch_version import LATER_TORCHRUN_OPTIONS
 from ftruntime.observe import say
+from ftruntime.protocol.sizes import is_whole_number
 from ftruntime.wire import Endpoint
 from ftruntime.wire.ends import family
 from ftruntime.wire.interface import own_addresses
@@ -106,7 +107,7 @@ def _replicas_sharing_pods(words: _Words) -> int:
     most = words.value("--replicas").rpartition(":")[2]
     has_pods = os.environ.get("PET_NNODES", "") not in ("", "1", "1:1") and "nnodes" not in words.torchruns
     can_meet = any(name in words.torchruns or f"PET_{name.upper()}" in os.environ for name in MEETING)
-    return int(most) if has_pods and can_meet and words.program and most.isdecimal() else 0
+    return int(most) if has_pods and can_meet and words.program and is_whole_number(most) else 0
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -247,7 +248,7 @@ class _Line:
         if not handled.issuperset(map(str.strip, args.signals_to_handle.split(","))):
             yield f"--signals-to-handle {args.signals_to_handle} cannot be handled: write as SIGTERM,SIGUSR1"
         for key in JOIN_KEYS:
-            if not self._conf.get(key, "0").isdecimal():
+            if not is_whole_number(self._conf.get(key, "0")):
                 yield f"--rdzv-conf has {key}={self._conf[key]}: give a whole number of seconds"
         if (args.shutdown_timeout or 0) < 0:
             yield f"--shutdown-timeout {args.shutdown_timeout} is negative: give a number of seconds"
@@ -296,7 +297,7 @@ class _Line:
         if endpoint := args.rdzv_endpoint.strip():
             has_port = ":" in endpoint.rpartition("]")[2]
             host, _, port = endpoint.rpartition(":") if has_port else (endpoint, "", "29400")
-        if not (host and port.isdecimal() and int(port) < 1 << 16):
+        if not (host and is_whole_number(port) and int(port) < 1 << 16):
             raise click.UsageError(f"{host}:{port} is no HOST:PORT: name the first host, as head:29400")
         return host.strip("[]"), int(port)
 
@@ -352,7 +353,7 @@ class _Line:
 
 def _nodes(given: str) -> int:
     least, _, most = given.partition(":")
-    if not (least.isdecimal() and int(least) and most in ("", least)):
+    if not (is_whole_number(least) and int(least) and most in ("", least)):
         raise click.UsageError(
             f"--nnodes {given} is not supported: give one number; further hosts are spares"
         )

@@ -21,6 +21,7 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.protocol.sizes import is_whole_number
 
 from .http_server import BoundedServer
 
@@ -42,7 +43,7 @@ Frame = dict[str, Any]
 def address(text: str) -> tuple[str, int]:
     """Parse "8080" or "0.0.0.0:8080" into a host, by default loopback, and a port. Raises ConfigError."""
     host, colon, port = text.rpartition(":")
-    if not port.isdecimal() or int(port) > 65535 or (colon and not host):
+    if not is_whole_number(port) or int(port) > 65535 or (colon and not host):
         raise ConfigError(
             f"--serve {text} does not fit; write a port, as 8080, or host and port, as 0.0.0.0:8080"
         )

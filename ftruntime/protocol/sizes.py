@@ -20,6 +20,11 @@ MOST_LINE_CHARACTERS: Final = 1_000_000  # in a log that is not JSON
 MOST_ROWS: Final = 5_000_000  # lines or JSON objects, each of which takes memory even if it is empty
 
 
+def is_whole_number(text: str) -> bool:
+    """Return whether ``text`` is only digits, and few enough: ``int`` raises an error for thousands."""
+    return text.isdecimal() and len(text) <= len(str(MOST_INTEGER))
+
+
 def refusal_of_size(replicas: int, ranks_per_replica: int) -> str:
     """Return why no job is so large, or "" if one may be."""
     if replicas > MOST_REPLICAS:

@@ -12,6 +12,7 @@ from ftruntime.observe import Report
 from ftruntime.protocol import store
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Address
+from ftruntime.protocol.sizes import is_whole_number
 from ftruntime.system import plugins
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
 
@@ -89,7 +90,7 @@ def _factory(kind: str) -> StoreFactory:
 
 def _endpoint(text: str, place: str) -> Endpoint:
     host, _, port = place.rpartition(":")
-    if not host or not port.isdigit() or not 0 < int(port) < 65536:
+    if not host or not is_whole_number(port) or not 0 < int(port) < 65536:
         raise ConfigError(f"store {text!r}: {place!r} is no HOST:PORT; give it as {FORMS}")
     return Endpoint(host.strip("[]"), int(port))
 

@@ -19,6 +19,7 @@ from ftruntime.health.step_count import VARIABLE as STEP_COUNT
 from ftruntime.observe import Observe, observed
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.proximity import Place
+from ftruntime.protocol.sizes import is_whole_number
 from ftruntime.stores import Where, where
 from ftruntime.system import plugins
 
@@ -166,7 +167,7 @@ def _sums(variables: Mapping[str, str]) -> str:
 def _missing(variables: Mapping[str, str]) -> tuple[int, ...]:
     if not (value := variables.get("FTHSDP_MISSING", "")):
         return ()
-    if not all(part.isdecimal() for part in value.split(",")):
+    if not all(map(is_whole_number, value.split(","))):
         raise ConfigError(f"FTHSDP_MISSING is {value!r}: it must be positions with commas between, as 2,3")
     if not variables.get("FTHSDP_LAYOUTS"):
         raise ConfigError("FTHSDP_MISSING is set without FTHSDP_LAYOUTS: launch with --on-gpu-loss shrink")
@@ -182,7 +183,7 @@ def _domains(variables: Mapping[str, str]) -> Place:
 
 def _number(variables: Mapping[str, str], name: str) -> int:
     value = _needed(variables, name)
-    if not value.isdigit():
+    if not is_whole_number(value):
         raise ConfigError(f"{name} is {value!r}: it must be a number; for example: {EXAMPLE}")
     return int(value)
 
