@@ -16,6 +16,7 @@ from ftruntime.stores import CurrentState, StoreUnavailable, ThreadedClient
 from ftruntime.stores.client import EmbeddedClient
 from ftruntime.wire import PeerIdentity
 from tests.ftruntime.stores.served import TOKEN, Embedded
+from tests.tools.explore.copies import clone
 
 from .folder_store import FolderBackend
 from .memory_store import NOWHERE, MemoryStore
@@ -250,7 +251,7 @@ class TestLosesTheLastAnsweredWrite(Base):
 
     class store(MemoryStore):
         def execute(self, request, now):
-            self.synced = self.register.clone()
+            self.synced = clone(self.register)
             return super().execute(request, now)
 
         def restart(self):
@@ -389,7 +390,7 @@ class TestAnswersABurstBeforeItIsOnDisk(Base):
             """Only a write that comes alone is synced."""
             answer = super().execute(request, now)
             if self.clients[-1].pending < 5:
-                self.synced = self.register.clone()
+                self.synced = clone(self.register)
             return answer
 
         def restart(self):

@@ -23,6 +23,7 @@ def test_a_broken_back_end_fails_exactly_the_expected_tests(file, tmp_path):
             text,
         )
         assert getattr(mutant, "says", "") in text
+        assert "AttributeError" not in text, "it is broken by an outdated name, not in its own way"
         assert not mutant.fails or re.search(r"guarantee \d+ .*\npromised: .*\ncame: ", text), text
 
 

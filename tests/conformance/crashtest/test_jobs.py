@@ -87,7 +87,7 @@ def test_job_that_draws_batches_and_ends_no_step_has_stalled(crashtest):
 
 
 def test_fault_that_finds_no_occasion_is_not_counted_as_tested(tested):
-    late = {"kind": "disk_full", "rank": [0, 0], "duration": 1e-9, "step": 7, "point": "apply.begin"}
+    late = {"kind": "disk_full", "rank": [0, 0], "duration": 1e-6, "step": 7, "point": "apply.begin"}
     report = tested("plain.py", faults=[late])
     assert report.is_vacuous and report.status(Aspect.END) == "not exercised"
     report = tested("plain.py", faults=[late, {**KILL[0], "step": 10}])

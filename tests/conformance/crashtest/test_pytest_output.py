@@ -19,7 +19,9 @@ LIFE = "int(__import__('os').environ['FTHSDP_LIFE'])"
 
 def start(folder, *options, mistake=("", "")):
     shutil.copy(ROOT / "examples/property_test/test_faults.py", folder)
-    (folder / "train.py").write_text((ROOT / "examples/property_test/train.py").read_text().replace(*mistake))
+    script = (ROOT / "examples/property_test/train.py").read_text()
+    assert mistake[0] in script
+    (folder / "train.py").write_text(script.replace(*mistake))
     variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     return subprocess.Popen(
         [sys.executable, "-m", "pytest", "--color=no", "-k", "real", *options],
@@ -38,7 +40,7 @@ def start(folder, *options, mistake=("", "")):
     "options, mistake, said",
     [
         ((), ("model(x) - x", "model(x[:, :3])"), "(train.py, line 19)"),
-        (("-n", "1"), ('"constant"', '"steady"'), "(train.py, line 16)"),
+        (("-n", "1"), ("save_every=2", 'batch="steady"'), "(train.py, line 16)"),
         pytest.param((), (".mean())", f".mean() * (1 + {LIFE}))"), "replay: ", marks=pytest.mark.nightly),
     ],
     ids=["an error in torch", "a refusal under xdist", "a wrong recovery"],
