@@ -169,9 +169,11 @@ class Saving:
             return False
         written, self.writing = self.writing[1], None
         if failure:
-            if not self.turns.failures:  # retries would only repeat it
-                if seconds := self.turns.long_retry_s:
-                    failure += f"; it is tried again for {seconds:g} s (FTHSDP_HANG_SECONDS)"
+            # Only a second failure shows that the ranks wait for retries: after a refusal they exit at once.
+            seconds = self.turns.long_retry_s if self.turns.failures == 1 else 0.0
+            if seconds:
+                failure += f"; it is tried again for {seconds:g} s (FTHSDP_HANG_SECONDS)"
+            if seconds or not self.turns.failures:  # other retries would only repeat it
                 out.append(Note("unsaved", ranks.round, f"checkpoint {written.checkpoint.name}: {failure}"))
             self.turns.failed(out)
             return True

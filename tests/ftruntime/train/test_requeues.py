@@ -735,6 +735,7 @@ def test_weights_that_the_loop_swaps_only_before_its_break_are_not_saved(python,
     swap = "model.weight.data.zero_(); break"
     ran = python(write(tmp_path, model="nn.Linear(8, 16)", interruption=swap), SLURM_STEPS_LEFT="5")
     assert "changed weight outside an update" in ran.output and ran.printed("model")
+    assert "tried again" not in ran.output
     assert [path.parent.name[:6] for path in tmp_path.glob("*/*/step-*/recorded.json")] == ["step-3"]
 
 
