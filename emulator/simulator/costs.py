@@ -165,7 +165,7 @@ NOTES: Final = f"""\
 - A hang is *outside the measured steps* if it comes during a start or its first step, after the loop, or in a
   handler. So is one in the retry after a hang, or at a [line where stalls recur](operate.md#waits-and-hangs).
   Inside `job.pause()`, only a freeze is ended.
-- An exit *blocks* if it waits in `torch.distributed` or for an idle thread."""
+- An exit *blocks* if it waits in `torch.distributed` or for threads that all wait for each other."""
 
 TOLERANCES: Final = f"""\
 - Once its recovery begins, a replica trains again within its script's start, {WARM_UP_STEPS} warm-up steps,

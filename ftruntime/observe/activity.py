@@ -37,7 +37,6 @@ _LAST_TASKS: Final = (
     ("concurrent.futures.process", "_python_exit"),
     ("ftruntime.train.job", "_exiting"),
 )
-_CLIENTS: Final = ("subprocess", "http.client", "httpcore._sync.http11")  # urllib3 and httpx use the last two
 _DEBUGGERS: Final = ("pdb", "pdbpp", "ipdb", "IPython", "pudb")
 CHECKPOINT_GROUP: Final = "fthsdp_checkpoints"  # the description of that process group
 SYNCHRONIZES: Final = re.compile(r"synchronize\w*\(|\.(item|tolist)\(")
@@ -169,13 +168,17 @@ def exit_wait(frame: FrameType | None) -> tuple[ExitWait | None, bool]:
 
 
 @_without_collection()
-def awaits_answer(frame: FrameType) -> tuple[bool, bool]:
-    """Return whether the thread of ``frame`` waits for a program that it has started or for an HTTP server,
-    and whether this function sees that call first."""
-    calls = [
-        caller for caller, _ in traceback.walk_stack(frame) if caller.f_globals.get("__name__") in _CLIENTS
-    ]
-    return (True, _is_new(calls[-1])) if calls else (False, False)
+def awaits_thread(frame: FrameType) -> bool:
+    """Return whether only another thread can wake the thread of ``frame``, which has waited since the last
+    call. A wait with a timeout may be an upload's pause, and native code may complete a future."""
+    waits = []
+    for caller, _ in traceback.walk_stack(frame):
+        module, name = caller.f_globals.get("__name__"), caller.f_code.co_name
+        if module == "concurrent.futures._base":
+            return False
+        if module == "threading" and name in ("wait", "join"):
+            waits.append(caller)
+    return bool(waits) and waits[0].f_locals["timeout"] is None and not _is_new(waits[0])
 
 
 def _is_new(frame: FrameType) -> bool:

@@ -8,9 +8,10 @@ A script may handle its error for minutes, even in silence, or go on after it. S
     Python's wait for other threads or processes     the script has ended with an error
 
 Work of the script's other threads, such as an upload, counts as an advance. The watchdog cannot report this,
-since it ends with Python's thread pools, before that wait. Nor does a rank only wait while a thread that is
-no daemon may work in silence: one that has started since the loop ended, or that awaits a program or a
-server. An error is shown only until the script has caught it and left its handler.
+since it ends with Python's thread pools, before that wait. An upload may also be silent, as between its
+retries. So beside a thread or a process that Python would wait for, a rank only waits once all of the
+script's threads wait for each other. An error is shown only until the script has caught it and left its
+handler.
 
 Without a Trainer, or in a loop that calls ``next``, nothing tells a handler that leaves the loop from one
 that waits for a slow rank and goes on. Such a rank shows its error, but no wait. So the error only names the
@@ -21,11 +22,11 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import multiprocessing
 import os
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
@@ -36,7 +37,7 @@ from ftruntime.health.limits import hang_seconds
 from ftruntime.health.step_count import step_counter
 from ftruntime.launch.rules.stalls import LEAST_S
 from ftruntime.observe._error_lines import cause_and_status, line_of, line_of_script
-from ftruntime.observe.activity import ExitWait, awaits_answer, exit_wait, frame_of, handled_error
+from ftruntime.observe.activity import ExitWait, awaits_thread, exit_wait, frame_of, handled_error
 from ftruntime.system.threads import RankThread, use_device
 
 from . import traffic
@@ -44,9 +45,8 @@ from .families import WORKING_BYTES_PER_S, WORKING_SHARE
 
 TICK_S: Final = 1.0
 FLUSH_TICKS: Final = 5  # of a wait, after which the script's output is flushed, since a kill would lose it
-ANSWER_TICKS: Final = 5  # a monitor gets its answers sooner, as from nvidia-smi
 OWN_THREADS: Final = "ft-"  # begins the names of the runtime's thread pools
-POOLS: Final = "concurrent.futures.thread"
+IDLE_POOL: Final = ("concurrent.futures.thread", "_worker")  # a pool keeps the threads that it has used
 SCAN_SHARE: Final = 0.1  # of what counts as work; the launcher must not take the watch itself for work
 _NOTED: Final = "_fthsdp_noted_at"  # marks an error, since a reference to it would keep tensors alive
 _SEEN: Final = "_fthsdp_seen_at_step"  # marks a handled error, to show if the script trains on in its handler
@@ -81,7 +81,6 @@ class ExitWatch:
         self.has_ended = self._is_watching = self._waits = self._is_caught = False
         self._ticks = self._advances = self._waited_ticks = 0
         self._work = _OtherWork()
-        self._silent_work = _SilentWork()
         self.own_sockets: Callable[[], Iterable[int]] = tuple
 
     def start(self) -> None:
@@ -113,7 +112,6 @@ class ExitWatch:
     def _goes_on(self) -> None:
         if (handled := sys.exception()) is not None:
             vars(handled)[_SEEN] = None
-        self._silent_work.note_threads()
 
     def left_loop(self) -> None:
         if self._stage is not _Stage.OUTSIDE:
@@ -158,8 +156,6 @@ class ExitWatch:
         return self.has_ended and self.error is not None
 
     def _begin(self) -> None:
-        if self._stage is _Stage.IN_LOOP:
-            self._silent_work.note_threads()
         self._enter(_Stage.UNKNOWN if self._describe is _describe_without_trainer else _Stage.OUTSIDE)
         self._start_watching()
 
@@ -218,7 +214,7 @@ class ExitWatch:
             )
         # Other rules apply the full limit only to an idle replica, and ranks that wait for NCCL spin.
         is_overdue = self._waited_ticks * TICK_S > hang_seconds()
-        self._waits = waits and (is_overdue or not self._silent_work.may_go_on(self._thread))
+        self._waits = waits and (is_overdue or not _may_work_in_silence(self._thread))
 
     def _handled_failure(self) -> BaseException | None:
         """Return the error whose handler runs, unless it is no failure or the script has trained since."""
@@ -258,29 +254,15 @@ def _describe_without_trainer(error: BaseException) -> RankError:
     return RankError(finished_record(FailureRecord(0, type(cause).__name__, message)), status, time.time(), 0)
 
 
-class _SilentWork:
-    """Finds out whether a thread that is no daemon may be at work although it shows none."""
-
-    def __init__(self) -> None:
-        self._old = weakref.WeakSet[threading.Thread]()
-        self._awaited_ticks: dict[int | None, int] = {}  # by thread, in its present call
-
-    def note_threads(self) -> None:
-        """Take the threads that start from now on for those of a handler or an export."""
-        self._old = weakref.WeakSet(threading.enumerate())
-
-    def may_go_on(self, waiter: int) -> bool:
-        before, self._awaited_ticks, has_new = self._awaited_ticks, {}, False
-        for thread in _threads_of_script(waiter):
-            if thread.daemon or (frame := frame_of(thread.ident or 0)) is None:
-                continue
-            # A monitor may start a timer for each look, and a pool keeps the threads that it has used.
-            is_idle = isinstance(thread, threading.Timer) or frame.f_globals.get("__name__") == POOLS
-            has_new |= not (is_idle or thread in self._old)
-            awaits, is_new = awaits_answer(frame)
-            if awaits:
-                self._awaited_ticks[thread.ident] = 1 if is_new else before.get(thread.ident, 0) + 1
-        return has_new or max(self._awaited_ticks.values(), default=0) >= ANSWER_TICKS
+def _may_work_in_silence(waiter: int) -> bool:
+    """Whether a thread or a process that is no daemon can go on. A daemon that runs may yet wake a thread."""
+    is_awaited = can_run = False
+    for thread in _threads_of_script(waiter):
+        frame = frame_of(thread.ident or 0)
+        if frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) != IDLE_POOL:
+            is_awaited |= not thread.daemon
+            can_run |= not awaits_thread(frame)
+    return (is_awaited and can_run) or not all(child.daemon for child in multiprocessing.active_children())
 
 
 class _OtherWork:

@@ -124,6 +124,8 @@ WORKS_IN_SILENCE = """
 def run_program_and_ask_server():
     threading.main_thread().join()
     first.join()
+    time.sleep(LONG_S)  # as between the retries of an upload
+    done("retry")
     subprocess.run(["sleep", str(LONG_S)])
     done("program")
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -208,7 +210,7 @@ def test_a_rank_that_cannot_exit_is_restarted_for_its_error(tmp_path, name):
     ids=["in a handler", "in the loop"],
 )
 def test_sys_exit_beside_a_thread_uses_up_the_tries(tmp_path, script, error):
-    monitor = "threading.Thread(target=time.sleep, args=[3600]).start()\n"
+    monitor = "threading.Thread(target=threading.Event().wait).start()\n"
     result, failures = launch(tmp_path, monitor + script, "--max-restarts=0")
     assert result.returncode == 1 and [failure["code"] for failure in failures] == ["exception"]
     assert any("the job has failed" in line and error in line for line in result.stderr.splitlines()[-3:])
@@ -260,7 +262,12 @@ except RuntimeError:
 @pytest.mark.real_time
 def test_threads_that_work_in_silence_are_awaited_until_they_idle(tmp_path):
     _, (failure,) = launch(tmp_path, WORKS_IN_SILENCE, "--max-restarts=0")
-    assert {path.stem for path in tmp_path.glob("*.done")} == {"handler-0", "program-0", "server-0"}
+    assert {path.stem for path in tmp_path.glob("*.done")} == {
+        "handler-0",
+        "retry-0",
+        "program-0",
+        "server-0",
+    }
     assert "did not exit: RuntimeError: bad luck" in failure["cause"]
 
 

@@ -1,6 +1,8 @@
 """What a rank shows its launcher after its loop, tick by tick, and what the launcher records of that."""
 
+import _thread
 import contextlib
+import multiprocessing
 import os
 import queue
 import socket
@@ -8,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -187,62 +189,79 @@ def test_an_error_stays_while_others_follow_from_it(rank):
 
 
 @contextlib.contextmanager
-def thread_in(module, rank=None):
-    """Start a thread that is no daemon, and yield a function that lets it begin its next call of ``module``.
-    With ``rank``, the thread is older than the end of that rank's loop."""
-    library = {"__name__": module}
-    exec("def run(meanwhile):\n    return meanwhile()", library)
-    orders, entered = queue.SimpleQueue(), queue.SimpleQueue()
-
-    def serve():
-        while library["run"](lambda: entered.put(None) or orders.get()):
-            pass
-
-    if rank is not None:
-        rank.watch.in_loop(shows_its_end=True)
-    threading.Thread(target=serve).start()
+def thread_in(rank, wait, daemon=False):
+    """Start a thread, older than the end of the loop, that calls ``wait`` with an event."""
+    over = threading.Event()
+    rank.watch.in_loop(shows_its_end=True)
+    thread = threading.Thread(target=wait, args=[over], daemon=daemon)
+    thread.start()
+    rank.watch.left_loop()
     try:
-        entered.get()
-        if rank is not None:
-            rank.watch.left_loop()
-        yield lambda: (orders.put(True), entered.get())
+        yield
     finally:
-        orders.put(False)
+        over.set()
+        thread.join()
 
 
-def waits_after_an_error(rank, before=lambda: None):
-    rank.catch(lambda: barrier(lambda: rank.tick(10, before)))
+def waits_after_an_error(rank):
+    rank.catch(lambda: barrier(lambda: rank.tick(10, lambda: time.sleep(0.01))))
     assert rank.error == "first"
     return rank.slot.read_cleanup()[2].waits
 
 
+def sleeps(over):
+    while not over.is_set():
+        time.sleep(0.05)
+
+
+def awaits_a_future(over):
+    future = Future()
+    # As a native library's, this thread is unknown to ``threading``.
+    _thread.start_new_thread(lambda: future.set_result(over.wait()), ())
+    future.result()
+
+
 @pytest.mark.parametrize(
-    ("module", "polls", "waits"),
+    ("wait", "waits"),
     [
-        ("queue", False, True),
-        ("subprocess", False, False),
-        ("http.client", False, False),
-        ("subprocess", True, True),
+        (threading.Event.wait, True),
+        (lambda over: over.wait(600), False),
+        (sleeps, False),
+        (awaits_a_future, False),
     ],
-    ids=["idle", "awaits a program", "awaits a server", "a monitor"],
+    ids=["for a thread", "with a timeout", "sleeps", "for a future"],
 )
-def test_an_old_thread_keeps_the_full_limit_only_while_it_awaits_one_answer(rank, module, polls, waits):
-    with thread_in(module, rank) as call_again:
-        assert waits_after_an_error(rank, lambda: polls and call_again()) == waits
-
-
-@pytest.mark.parametrize(("hang_s", "waits"), [("600", False), ("5", True)])
-def test_a_thread_of_the_handler_keeps_the_full_limit(rank, monkeypatch, hang_s, waits):
-    monkeypatch.setenv("FTHSDP_HANG_SECONDS", hang_s)
-    with thread_in("queue"):
+def test_a_thread_keeps_the_full_limit_unless_nothing_can_wake_it(rank, wait, waits):
+    with thread_in(rank, wait):
         assert waits_after_an_error(rank) == waits
 
 
-def test_a_daemon_a_timer_or_an_idle_pool_of_the_handler_does_not(rank):
-    timer = threading.Timer(600, int)
-    with threads(1), ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
-        timer.start()
-        stack.callback(timer.cancel)
+def test_a_thread_that_a_daemon_may_wake_keeps_the_full_limit_and_a_daemon_alone_does_not(rank):
+    with thread_in(rank, sleeps, daemon=True):
+        assert waits_after_an_error(rank)
+        with thread_in(rank, threading.Event.wait):
+            assert not waits_after_an_error(rank)
+
+
+def test_a_thread_that_sleeps_has_no_more_than_the_full_limit(rank, monkeypatch):
+    monkeypatch.setenv("FTHSDP_HANG_SECONDS", "5")
+    with thread_in(rank, sleeps):
+        assert waits_after_an_error(rank)
+
+
+@pytest.mark.parametrize("daemon", [False, True])
+def test_a_process_that_python_would_wait_for_keeps_the_full_limit(rank, daemon):
+    child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[600], daemon=daemon)
+    child.start()
+    try:
+        assert waits_after_an_error(rank) == daemon
+    finally:
+        child.kill()
+        child.join()
+
+
+def test_an_idle_pool_does_not_keep_the_full_limit_even_beside_a_daemon(rank):
+    with thread_in(rank, sleeps, daemon=True), ThreadPoolExecutor(1) as pool:
         worker = pool.submit(threading.get_ident).result()
         while sys._current_frames()[worker].f_code.co_name != "_worker":
             time.sleep(0.001)
@@ -359,7 +378,7 @@ def test_a_pool_is_waited_for_like_any_thread_once_the_pools_of_the_runtime_have
     result = subprocess.run(
         [sys.executable, "-c", POOL], cwd=root, capture_output=True, text=True, timeout=120
     )
-    assert result.stdout.splitlines() == ["False False", "True True", "True False"], result.stderr
+    assert result.stdout.splitlines() == ["False False", "False True", "True False"], result.stderr
 
 
 @pytest.mark.parametrize(
