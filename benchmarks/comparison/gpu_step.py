@@ -50,8 +50,7 @@ def _run_plain(main: Callable[[], None], size: int) -> None:
         own = ({"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(size))
         ranks = [Forked(main, [], shared | variables, errors) for variables in own]
     for rank in ranks:
-        rank.wait()
-        if rank.poll():
+        if rank.wait(3600) != 0:
             sys.exit(f"a rank has ended with {rank.poll()}:\n{Path('errors').read_text()[-4000:]}")
 
 
