@@ -401,10 +401,17 @@ def test_a_new_contributor_waits_for_a_held_round_that_is_still_arriving():
     c, head = catcher(step=2)
     c.see(joins(head))
     assert c.run is None and c.down == [] and c.said()[1] == "RUNNING"
-    assert SetTimer("late", 4, 2 * CONFIG.timeouts.chunk) in c.out
     c.yes(4)
     c.done()
     assert c.run.round == 5
+
+
+def test_only_a_catcher_on_which_the_open_round_counts_leaves_time_to_find_a_silent_source():
+    timeouts = CONFIG.timeouts
+    for opened, seconds in ((joins, 2 * timeouts.chunk - timeouts.seal), (goes_on, 2 * timeouts.chunk)):
+        c, head = catcher(step=2)
+        c.see(opened(head))
+        assert SetTimer("late", 4, seconds) in c.out
 
 
 @pytest.mark.parametrize("how", ["time", "no"])
