@@ -45,14 +45,14 @@ from ftruntime.wire import Loop, PeerIdentity, Timer, checked_token
 
 from ..control.earlier_stop import EarlierStop
 from ..control.leader_requests import tell_leader
+from ._gpu_loss import GpuLoss
 from ._stall_note import StallNote
 from ._store_outages import StoreOutages
 from .hosts import Assignment, Exited, Hosts, LifeReport, RankExit
 from .ranks.families import KILL_S
 from .reporter import STATE_WORDS, Reporter
-from .rules.diagnosis import diagnose
+from .rules.diagnosis import diagnose, is_gpu_loss
 from .rules.failure import Ended, Failure
-from .rules.gpu_loss import GpuLoss, is_gpu_loss
 from .rules.job_view import JobView, ReplicaView
 from .rules.stalls import POLL_S
 from .rules.supervisor import ALIVE, ProcessState

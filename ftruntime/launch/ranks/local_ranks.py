@@ -17,7 +17,6 @@ from ftruntime.compat.torch_version import is_torch_old, require_torch
 from ftruntime.launch.hook import SITE
 from ftruntime.launch.hosts import Assignment
 from ftruntime.launch.ranks.launched_rank import STDOUT
-from ftruntime.launch.rules.gpu_loss import LAYOUTS
 from ftruntime.plain_script.recorder import VARIABLE as SAVE_RECORDS
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
@@ -33,6 +32,7 @@ from .torchrun import LOCAL_RANK, Torchrun
 # of ranks. In larger replicas than this, it connects two ranks when they first exchange data.
 FULL_MESH_RANKS: Final = 16
 UNLIMITED: Final = 2**31 - 1
+LAYOUTS: Final = "layouts"  # in the job's folder
 StartRank = Callable[[list[str], dict[str, str], IO[bytes]], Process]  # script and arguments, env, stderr
 
 

@@ -14,6 +14,7 @@ from typing import Final
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.health.failure_causes import FailureCause, Limit
 from ftruntime.health.failure_record import BROKEN_GPU, DAMAGED_CHECKPOINT, DEBUGGER_QUIT, HANG, NEXT_PHASE
+from ftruntime.health.gpu_health import GPU_ERROR_TEXT
 from ftruntime.health.heartbeat import RankError
 from ftruntime.health.step_count import LOST_PEER
 from ftruntime.launch.hosts import LifeReport, RankReport
@@ -22,7 +23,6 @@ from ftruntime.protocol.leaving import GROWS
 
 from .blame import blame
 from .failure import Cause, Ended, Failure
-from .gpu_loss import is_gpu_error, is_gpu_loss
 from .job_view import JobView, ReplicaView
 from .supervisor import ProcessState
 
@@ -60,6 +60,16 @@ def describe_exit(status: int) -> str:
         return f"was ended by {names.get(-status, f'signal {-status}')}"
     words = {AGAIN: "exited and asked to be restarted", FOR_GOOD: "exited and asked not to be restarted"}
     return words.get(status, f"exited with {status}")
+
+
+def is_gpu_error(error: str) -> bool:
+    """Whether ``error`` is one of the messages with which CUDA reports a broken GPU."""
+    return GPU_ERROR_TEXT.search(error) is not None
+
+
+def is_gpu_loss(status: int, error: str) -> bool:
+    """Whether a rank failed because its own GPU is lost. Its peers fail too, but with connection errors."""
+    return status == -signal.SIGKILL or is_gpu_error(error)
 
 
 def _last_words(rank: RankReport) -> str:

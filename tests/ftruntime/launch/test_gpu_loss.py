@@ -12,7 +12,7 @@ from ftruntime.driver.process import AGAIN
 from ftruntime.health.failure_record import BROKEN_GPU, FailureRecord, write_failure
 from ftruntime.launch import launcher
 from ftruntime.launch.nodes import _liveness, _placement
-from ftruntime.launch.rules.gpu_loss import is_gpu_loss
+from ftruntime.launch.rules.diagnosis import is_gpu_loss
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.registry import genesis

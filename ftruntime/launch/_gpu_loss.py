@@ -15,30 +15,16 @@ The files are the only record, so a health check may create and delete them, and
 from __future__ import annotations
 
 import contextlib
-import signal
 from pathlib import Path
-from typing import Final
 
 from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
 from ftruntime.control.shrink_rules import read_rules
-from ftruntime.health.gpu_health import GPU_ERROR_TEXT
-from ftruntime.launch.hosts import Hosts
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position, Replica
 
-from .job_view import ReplicaView
-
-LAYOUTS: Final = "layouts"  # in the job's folder
-
-
-def is_gpu_error(error: str) -> bool:
-    """Whether ``error`` is one of the messages with which CUDA reports a broken GPU."""
-    return GPU_ERROR_TEXT.search(error) is not None
-
-
-def is_gpu_loss(status: int, error: str) -> bool:
-    """Whether a rank failed because its own GPU is lost. Its peers fail too, but with connection errors."""
-    return status == -signal.SIGKILL or is_gpu_error(error)
+from .hosts import Hosts
+from .ranks.local_ranks import LAYOUTS
+from .rules.job_view import ReplicaView
 
 
 class GpuLoss:
