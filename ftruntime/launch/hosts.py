@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal, NamedTuple, Protocol
 
 import msgspec
@@ -60,18 +62,19 @@ class RankExit(msgspec.Struct, frozen=True):
     position: Position
     status: int
     error: str
-    failure: FailureRecord | None = None
+    record: FailureRecord | None = None
     start: Activity | None = None
 
 
 class RankReport(NamedTuple):
-    """Holds what is known of one rank. The fields from ``status`` on are those of its ``RankExit``.
+    """Holds what is known of one rank.
 
     rank:         differs from its position only in a dry run
     node:         is "" if no other node could replace it
     pid:          is 0 if its node has not started it
     is_given_up:  it counts as gone, but may still run
-    status:       is None while it runs
+    exit:         is None while it runs
+    raised:       the record of an error after which it still runs
     """
 
     rank: Position
@@ -79,27 +82,30 @@ class RankReport(NamedTuple):
     node: str = ""
     pid: int = 0
     is_given_up: bool = False
-    status: int | None = None
-    error: str = ""
-    record: FailureRecord | None = None
-    start: Activity | None = None
+    exit: RankExit | None = None
+    raised: FailureRecord | None = None
 
 
-class LifeReport(NamedTuple):
+@dataclass(frozen=True)
+class LifeReport:
     """Holds the facts about one life of a replica. It ``is_reclaimed`` if one of its hosts was preempted or
     lost, and ``loss`` says why a host was taken from it."""
 
-    ranks: Mapping[Position, RankReport] = {}
+    ranks: Mapping[Position, RankReport] = field(default_factory=dict)
     is_reclaimed: bool = False
     loss: Failure | None = None
 
-    @property
+    @cached_property
     def running(self) -> dict[Position, RankReport]:
-        return {position: rank for position, rank in self.ranks.items() if rank.status is None}
+        return {position: rank for position, rank in self.ranks.items() if rank.exit is None}
 
-    @property
+    @cached_property
+    def exits(self) -> dict[Position, RankExit]:
+        return {position: rank.exit for position, rank in self.ranks.items() if rank.exit is not None}
+
+    @cached_property
     def failed(self) -> dict[Position, int]:
-        return {position: rank.status for position, rank in self.ranks.items() if rank.status}
+        return {position: ended.status for position, ended in self.exits.items() if ended.status}
 
 
 Exited = Callable[[RankExit, bool], object]  # takes a rank's exit, and whether it was the last of its life

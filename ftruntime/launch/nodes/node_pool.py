@@ -20,7 +20,7 @@ from pathlib import Path
 from signal import SIGKILL
 from typing import Final
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from ftruntime.checkpoints.stalled_disk import RUN_FOLDER
 from ftruntime.health.failure_causes import FailureCause, Limit
@@ -173,8 +173,8 @@ class NodePool(Hosts):
         for part in parts:
             host = part.node.partition("/")[0] or host_name()
             for position, pid in part.pids.items():
-                left = astuple(part.exits[position])[1:] if position in part.exits else ()
-                ranks[position] = RankReport(rank_of(position), host, part.node, pid, part.is_given_up, *left)
+                ended = part.exits.get(position)
+                ranks[position] = RankReport(rank_of(position), host, part.node, pid, part.is_given_up, ended)
         if loss := next((part.loss for part in parts if part.loss), None):
             alike = [part for part in parts if part.loss and part.loss.code is loss.code]
             loss = loss._replace(named=tuple(position for part in alike for position in part.pids))

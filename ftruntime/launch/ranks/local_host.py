@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from ftruntime.health import heartbeat
 from ftruntime.health.failure_record import BROKEN_GPU, FailureRecord, read_failure, take_failure
@@ -154,11 +154,11 @@ class LocalHost(Hosts):
             if rank.process.poll() is not None:
                 ended = self.exit_of(replica, position)
                 # NVML may report the Xid that has killed a rank only after its exit.
-                return RankReport(*known, *astuple(replace(ended, failure=rank.with_xid(ended.failure)))[1:])
+                return RankReport(*known, replace(ended, record=rank.with_xid(ended.record)))
             # A stalled folder must not hold up the kill of a hung replica, so read only what is diagnosed.
             if not self._lives[replica].heartbeats.has_raised(position):
                 return RankReport(*known)
-            return RankReport(*known, record=rank.with_xid(read_failure(rank.failure_file)))
+            return RankReport(*known, raised=rank.with_xid(read_failure(rank.failure_file)))
 
         is_started = replica in self._lives and self._lives[replica].number == life
         return LifeReport({p: of(p, rank) for p, rank in self._ranks(replica).items() if is_started})

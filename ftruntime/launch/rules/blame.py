@@ -18,28 +18,33 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterable, Mapping
 
-import msgspec
+from msgspec.structs import replace
 
 from ftruntime.driver.process import AGAIN
 from ftruntime.health.failure_record import BROKEN_GPU, COMPUTES_DIFFERENTLY, DAMAGED_CHECKPOINT, HANG
 from ftruntime.health.gpu_health import HARDWARE_TEXT
-from ftruntime.launch.hosts import RankReport
+from ftruntime.launch.hosts import RankExit, RankReport
 from ftruntime.observe.holdup import Activity, Holdup, Survey, groups_of_suspects, holdup, merge, survey_of
 from ftruntime.protocol.ids import Position
 
 from .failure import Failure, Fault
 
 
-def blame(failure: Failure, ends: Mapping[Position, RankReport], has_stepped: bool = False) -> Failure:
-    """Return ``failure`` with its culprits, their fault and a finding, from the ``ends`` of all its ranks.
+def blame(
+    failure: Failure,
+    ranks: Mapping[Position, RankReport],
+    ends: Mapping[Position, RankExit],
+    has_stepped: bool = False,
+) -> Failure:
+    """Return ``failure`` with its culprits, their fault and a finding, from the ``ends`` of all its ``ranks``.
     ``has_stepped`` says that a script without a Trainer was past its start."""
-    failed, positions = failure.statuses, {end.rank: position for position, end in ends.items()}
+    failed, positions = failure.statuses, {one.rank: position for position, one in ranks.items()}
 
     def found(culprits: Iterable[Position], fault: Fault = "crash", finding: str = "") -> Failure:
         return failure._replace(culprits=tuple(culprits), fault=fault, finding=finding)
 
-    def at(ranks: Iterable[int]) -> list[Position]:  # records and notes name ranks
-        return [positions[rank] for rank in ranks if rank in positions]
+    def at(named: Iterable[int]) -> list[Position]:  # records and notes name ranks
+        return [positions[rank] for rank in named if rank in positions]
 
     by_driver = {
         p: end.record.message for p, end in ends.items() if end.record and end.record.kind == BROKEN_GPU
@@ -54,20 +59,20 @@ def blame(failure: Failure, ends: Mapping[Position, RankReport], has_stepped: bo
     if broken:
         position, error = next(iter(broken.items()))
         is_explained = position in failed and HARDWARE_TEXT.search(ends[position].error)
-        return found(broken, "hardware", "" if is_explained else f"rank {ends[position].rank}: {error}")
+        return found(broken, "hardware", "" if is_explained else f"rank {ranks[position].rank}: {error}")
     records = [end.record for end in ends.values() if end.record is not None]
     if hangs := [record for record in records if record.kind == HANG]:
         record = max(hangs, key=lambda record: bool(record.culprits))
         for position in at(record.culprits):  # a rank that has raised an error is silent until it has exited
             if (own := ends[position].record) is not None and own.kind not in (HANG, COMPUTES_DIFFERENTLY):
-                return found([position], "crash", f"rank {ends[position].rank}: {own.message}")
+                return found([position], "crash", f"rank {ranks[position].rank}: {own.message}")
         return found(at(record.culprits), "hang", record.message)
     for record in records:
         if record.kind == DAMAGED_CHECKPOINT:
             return found([])
         if record.kind == COMPUTES_DIFFERENTLY:
             return found(at(record.culprits or positions), "wrong bits")
-    if (held := _holdup_of_start(ends, failed)) is not None:
+    if (held := _holdup_of_start(ranks, ends, failed)) is not None:
         return found(at(held.culprits), "hang", f"{'it' if has_stepped else 'its start'} {held.line}")
     # A rank that was killed comes first: those that exit with an error may only have lost their peer.
     crashed = sorted((p for p, status in failed.items() if status != AGAIN), key=lambda p: failed[p] > 0)
@@ -75,10 +80,12 @@ def blame(failure: Failure, ends: Mapping[Position, RankReport], has_stepped: bo
     return found((crashed or erred)[:1])
 
 
-def _holdup_of_start(ends: Mapping[Position, RankReport], failed: Mapping[Position, int]) -> Holdup | None:
+def _holdup_of_start(
+    ranks: Mapping[Position, RankReport], ends: Mapping[Position, RankExit], failed: Mapping[Position, int]
+) -> Holdup | None:
     """Find the ranks that made a replica hang during start-up, or return None. It applies the analysis for a
     hung training step to the activity that each rank wrote to a file while starting."""
-    notes = {p: msgspec.structs.replace(end.start, position=end.rank) for p, end in ends.items() if end.start}
+    notes = {p: replace(end.start, position=ranks[p].rank) for p, end in ends.items() if end.start}
     waiting = {position for position, note in notes.items() if note.waits}
     # A rank whose wait times out exits with an error, or NCCL aborts it. Any other failure is its own.
     timed_out = all(
@@ -89,6 +96,8 @@ def _holdup_of_start(ends: Mapping[Position, RankReport], failed: Mapping[Positi
     surveys = [survey_of(note, late=True) for note in notes.values()]
     if waiting:  # otherwise a rank without a note has held nobody up
         doing = "it is silent (frozen, not started, or holding the interpreter's lock)"
-        surveys += [Survey(silent=(Activity(e.rank, e.host, doing),)) for e in ends.values() if not e.start]
+        surveys += [
+            Survey(silent=(Activity(r.rank, r.host, doing),)) for p, r in ranks.items() if p not in notes
+        ]
     found = holdup(merge(surveys, groups_of_suspects(merge(surveys))), len(notes))
     return found if found and (found.culprits or not failed) else None

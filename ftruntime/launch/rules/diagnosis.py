@@ -11,13 +11,15 @@ import signal
 from collections.abc import Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.health.failure_causes import FailureCause, Limit
 from ftruntime.health.failure_record import BROKEN_GPU, DAMAGED_CHECKPOINT, DEBUGGER_QUIT, HANG, NEXT_PHASE
 from ftruntime.health.gpu_health import GPU_ERROR_TEXT
 from ftruntime.health.heartbeat import RankError
 from ftruntime.health.step_count import LOST_PEER
-from ftruntime.launch.hosts import LifeReport, RankReport
+from ftruntime.launch.hosts import LifeReport, RankExit
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.protocol.leaving import GROWS
 
@@ -49,7 +51,8 @@ def diagnose(report: LifeReport, view: JobView, number: Replica, overdue: Failur
     else:
         limit, remark = None, ""
         if set(report.failed.values()) != {AGAIN}:  # that timeout may be what the user must raise
-            remark = f"; then a collective failed: {_last_words(report.ranks[min(report.failed)])}"
+            first_exit = report.exits[min(report.failed)]
+            remark = f"; then a collective failed: {first_exit.error or describe_exit(first_exit.status)}"
     return _of_exits(report, view, replica, error)._replace(limit=limit, remark=remark)
 
 
@@ -72,10 +75,6 @@ def is_gpu_loss(status: int, error: str) -> bool:
     return status == -signal.SIGKILL or is_gpu_error(error)
 
 
-def _last_words(rank: RankReport) -> str:
-    return rank.error or describe_exit(rank.status or 0)
-
-
 # -- at the first exit ---------------------------------------------------------------------------
 
 
@@ -83,7 +82,7 @@ def _have_only_waited(report: LifeReport, error: RankError, has_joined: bool) ->
     """Whether a time limit has ended the failed ranks, while the one with ``error`` could not exit."""
 
     def has_timed_out(position: Position, status: int) -> bool:
-        line = report.ranks[position].error
+        line = report.exits[position].error
         is_of_library = status > 0 and LOST_PEER.search(line) is not None
         return (is_of_library or status == -signal.SIGABRT) and not is_gpu_error(line)
 
@@ -94,19 +93,21 @@ def _have_only_waited(report: LifeReport, error: RankError, has_joined: bool) ->
     return is_own and not has_joined and all(map(has_timed_out, failed, failed.values()))
 
 
-def _evidence(report: LifeReport, blocked: RankError | None) -> Mapping[Position, RankReport]:
-    """Return the ranks with what they would have left, if the one that is ``blocked`` had exited."""
+def _evidence(report: LifeReport, blocked: RankError | None) -> Mapping[Position, RankExit]:
+    """Return the exits as they would be, if the rank that is ``blocked`` had exited."""
     if blocked is None:
-        return report.ranks
-    # Without a Trainer no step is known, so an exit would have left no record.
-    own_record = blocked.record if blocked.round_s or blocked.record.kind == BROKEN_GPU else None
-    ranks = {}
-    for position, rank in report.ranks.items():
-        is_own = position == blocked.position
-        if rank.record is None or rank.record.kind == HANG:  # the others have only waited for that rank
-            rank = rank._replace(record=own_record if is_own else None)
-        ranks[position] = rank._replace(error=blocked.record.message) if is_own else rank
-    return ranks
+        return report.exits
+    exits = {  # the others have only waited for that rank
+        position: replace(ended, record=None) if ended.record and ended.record.kind == HANG else ended
+        for position, ended in report.exits.items()
+    }
+    rank = report.ranks[blocked.position]
+    own = rank.exit or RankExit(blocked.position, blocked.status, "", rank.raised)
+    record = own.record
+    if record is None or record.kind == HANG:
+        # Without a Trainer no step is known, so an exit would have left no record.
+        record = blocked.record if blocked.round_s or blocked.record.kind == BROKEN_GPU else None
+    return exits | {blocked.position: replace(own, error=blocked.record.message, record=record)}
 
 
 def _of_exits(
@@ -114,23 +115,23 @@ def _of_exits(
 ) -> Failure:
     """Describe a failure by one rank. Prefer one that has lost its GPU, then one that crashed, then one that
     asked to be restarted."""
-    ranks, is_plain = _evidence(report, blocked), view.supervisor.script.is_plain
+    exits, is_plain = _evidence(report, blocked), view.supervisor.script.is_plain
     failed = {blocked.position: blocked.status} if blocked else report.failed
     # After a notice no GPU counts as lost, because a scheduler then kills healthy ranks.
     may_lose = view.shrinks and not view.supervisor.is_ending
-    lost = {p: status for p, status in failed.items() if may_lose and is_gpu_loss(status, ranks[p].error)}
+    lost = {p: status for p, status in failed.items() if may_lose and is_gpu_loss(status, exits[p].error)}
     position, status = min((lost or failed).items(), key=lambda found: found[1] == AGAIN)
-    rank = ranks[position]
+    rank, error, record = report.ranks[position], exits[position].error, exits[position].record
     how = f"exited with {status}" if is_plain and status > 0 else describe_exit(status)
     reason = f"rank {rank.rank} {'has failed, and did not exit' if blocked else how}"
     # Such a rank says why it ends, or nothing. Any other line is an earlier warning, which would mislead.
-    is_ordinary = not replica.status.missing and all(ranks[p].pid for p in failed)
+    is_ordinary = not replica.status.missing and all(report.ranks[p].pid for p in failed)
     is_silent = status in SILENT_SIGNALS or (status == AGAIN and is_ordinary and not is_plain)
     if rank.is_given_up:  # nobody has seen it exit
-        reason = rank.error
-    elif rank.error and (not is_silent or is_gpu_error(rank.error) or LAST_WORDS.search(rank.error)):
-        reason += f": {rank.error}"
-    record, node = rank.record, rank.node
+        reason = error
+    elif error and (not is_silent or is_gpu_error(error) or LAST_WORDS.search(error)):
+        reason += f": {error}"
+    node = rank.node
     is_phase_over = record is not None and record.kind == NEXT_PHASE and set(failed.values()) == {AGAIN}
     if record is not None and record.kind == NEXT_PHASE:  # if it is not over, the rank died on its way out
         reason, record = record.message if is_phase_over else reason, None
@@ -138,7 +139,7 @@ def _of_exits(
         record, node = None, ""  # no step has failed, and no other host would do better
     if replica.status.growing and not lost and AGAIN in failed.values():
         reason = GROWS
-    gpus = {p: ranks[p].error or describe_exit(lost[p]) for p in lost}
+    gpus = {p: exits[p].error or describe_exit(lost[p]) for p in lost}
     if is_phase_over:
         return Failure(reason, Ended.PHASE_OVER, statuses=failed, blocked=blocked, gpus=gpus)
     remark = "; if nobody has killed it, look for the OOM killer in its host's kernel log"
@@ -151,7 +152,7 @@ def _of_exits(
         record=record,
         lost_gpu=bool(lost),
         node=node,
-        gpu_error=is_gpu_error(rank.error) or (record is not None and record.kind == BROKEN_GPU),
+        gpu_error=is_gpu_error(error) or (record is not None and record.kind == BROKEN_GPU),
         lost_host=report.is_reclaimed,
         terminated=-signal.SIGTERM in failed.values(),
         statuses=failed,
@@ -172,12 +173,12 @@ def _with_culprits(first: Failure, report: LifeReport, view: JobView, replica: R
     has_left = (life.announced is not None or life.cause is Cause.PLANNED) and set(failed.values()) == {AGAIN}
     if has_left or replica.state is ProcessState.DONE or not report.ranks:
         return found
-    ranks = _evidence(report, first.blocked)
-    if has_joined or (first.blocked and not _was_held_up(first.blocked, ranks)):
-        ranks = {position: rank._replace(start=None) for position, rank in ranks.items()}
-    found = blame(found, ranks, has_stepped=view.supervisor.script.count.step > 0)
+    ranks, exits = report.ranks, _evidence(report, first.blocked)
+    if has_joined or (first.blocked and not _was_held_up(first.blocked, exits)):
+        exits = {position: replace(ended, start=None) for position, ended in exits.items()}
+    found = blame(found, ranks, exits, has_stepped=view.supervisor.script.count.step > 0)
     if found.fault == "hardware" and view.shrinks:  # the host's other GPUs stay in use
-        unseen = (p for p in found.culprits if not (p in failed and is_gpu_loss(failed[p], ranks[p].error)))
+        unseen = (p for p in found.culprits if not (p in failed and is_gpu_loss(failed[p], exits[p].error)))
         found = found._replace(fault="crash", gpus=dict.fromkeys(unseen, found.finding))
     elif not (found.culprits or failed) and len({rank.node for rank in ranks.values()} - {""}) == 1:
         found = found._replace(culprits=tuple(ranks), fault="hang")  # it was ended on its only host
@@ -189,16 +190,16 @@ def _with_culprits(first: Failure, report: LifeReport, view: JobView, replica: R
         reason = f"{finding}; {reason}" if was_ended_as_hung and not has_joined else finding
     elif finding and found.fault == "hang" and not has_joined:  # otherwise why it is given up says more
         reason = f"{reason}; {finding}"
-    was_quit = any(rank.record and rank.record.kind == DEBUGGER_QUIT for rank in ranks.values())
+    was_quit = any(ended.record and ended.record.kind == DEBUGGER_QUIT for ended in exits.values())
     return found._replace(reason=reason, was_quit=was_quit)
 
 
-def _was_held_up(error: RankError, ranks: Mapping[Position, RankReport]) -> bool:
+def _was_held_up(error: RankError, exits: Mapping[Position, RankExit]) -> bool:
     """Whether the rank with ``error`` may have waited in a collective for one that hangs by itself, as in
     ``except FileNotFoundError: barrier()`` while another rank downloads."""
-    own = ranks[error.position].start
+    own = exits[error.position].start
     has_waited = bool(own and own.collective) or LOST_PEER.search(error.record.message) is not None
-    return has_waited and any(rank.start is not None and not rank.start.waits for rank in ranks.values())
+    return has_waited and any(ended.start is not None and not ended.start.waits for ended in exits.values())
 
 
 def _with_cause(failure: Failure, report: LifeReport, replica: ReplicaView) -> Failure:
@@ -234,7 +235,7 @@ def _with_cause(failure: Failure, report: LifeReport, replica: ReplicaView) -> F
     if replica.ordered and life.cause is Cause.STALLED and (failure.fault == "hang" or has_only_left):
         return because(replica.ordered.code, culprits, replica.ordered.limit)
     if failure.fault == "hang":
-        records = (rank.record for rank in _evidence(report, failure.blocked).values())
+        records = (ended.record for ended in _evidence(report, failure.blocked).values())
         limits = (record.limit for record in records if record and record.kind == HANG)
         return because(FailureCause.HANG, culprits, next(filter(None, limits), None))
     if any(status < 0 for status in statuses):

@@ -388,5 +388,5 @@ def test_a_pool_is_waited_for_like_any_thread_once_the_pools_of_the_runtime_have
 def test_a_blocked_exit_keeps_what_the_rank_has_recorded(stored, kept):
     record, view = stored and FailureRecord(3, stored, "why"), view_of([0], 1)
     view.supervisor.blocked_error = lambda replica: describe(OSError())
-    end = diagnose(LifeReport({0: RankReport(0, "a", "a", record=record)}), view, 0, Failure("it is overdue"))
+    end = diagnose(LifeReport({0: RankReport(0, "a", "a", raised=record)}), view, 0, Failure("it is overdue"))
     assert (end.record and end.record.kind, end.node) == (kept, "a" if kept else "")

@@ -10,7 +10,7 @@ from ftruntime.driver.process import AGAIN
 from ftruntime.health.failure_causes import WHOLE_JOB, FailureCause, JobFailure, Limit
 from ftruntime.health.failure_record import HANG, FailureRecord
 from ftruntime.launch.history import FILE, MAX_FAILURES, HistoryKeeper, read_history
-from ftruntime.launch.hosts import LifeReport, RankReport
+from ftruntime.launch.hosts import LifeReport, RankExit, RankReport
 from ftruntime.launch.rules.diagnosis import diagnose
 from ftruntime.launch.rules.failure import Cause, Ended, Failure
 from ftruntime.observe.report import Board, Report, fitted
@@ -47,7 +47,7 @@ def test_the_strongest_evidence_gives_the_code_and_the_ranks(how, failed, record
     view.supervisor.gone(0)
     if more.get("was_asked"):
         view.supervisor.announced(0, Cause.PREEMPTED)
-    ranks = {0: RankReport(0, record=record), 1: RankReport(1)}
+    ranks = {p: RankReport(p, exit=RankExit(p, failed.get(p, -9), "", None if p else record)) for p in (0, 1)}
     found = diagnose(LifeReport(ranks, loss=more.get("loss")), view, 0)
     assert (found.code, found.named, found.limit) == expected
 

@@ -26,7 +26,7 @@ from ftruntime.health.failure_record import (
     FailureRecord,
     write_failure,
 )
-from ftruntime.launch.hosts import RankReport
+from ftruntime.launch.hosts import RankExit, RankReport
 from ftruntime.launch.nodes import _fleet, _host_blame, _liveness, _placement, host_records, node, node_pool
 from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.launch.nodes.node_messages import NodeReport
@@ -55,11 +55,11 @@ DEAD_GPU = FailureRecord(3, BROKEN_GPU, "NVML reports Xid 79 for GPU 0: the GPU 
 
 
 def left(error="", record=None, start=None):
-    return RankReport(0, error=error, record=record, start=start)
+    return RankExit(0, -9, error, record, start)
 
 
 def blamed(ends, failed):
-    found = blame(Failure("", statuses=failed), {p: end._replace(rank=p) for p, end in ends.items()})
+    found = blame(Failure("", statuses=failed), {p: RankReport(p) for p in ends}, ends)
     return found.culprits, found.fault
 
 

@@ -39,7 +39,7 @@ def test_a_report_reads_the_folder_only_for_a_rank_that_has_raised(tmp_path, mon
         assert len(host.report(0, 0).running) == 2 and not read
         Slot.create(1).write_cleanup(1, 0, Cleanup(RankError(ERROR, 1, 0.0, 30.0)))
         host.vitals(0)
-        assert [rank.record for rank in host.report(0, 0).running.values()] == [None, ERROR]
+        assert [rank.raised for rank in host.report(0, 0).running.values()] == [None, ERROR]
 
 
 def test_an_xid_that_comes_after_a_ranks_exit_is_in_the_next_report(tmp_path, monkeypatch):
@@ -47,6 +47,6 @@ def test_an_xid_that_comes_after_a_ranks_exit_is_in_the_next_report(tmp_path, mo
     monkeypatch.setattr(local_host, "XidWatch", lambda *given: xids)
     with local(tmp_path) as host:
         host.spawn(Assignment(0, 0, 0, 2), 0).kill()
-        assert host.exit_of(0, 0).failure is None
+        assert host.exit_of(0, 0).record is None
         xids.fault = "Xid 79"
-        assert host.report(0, 0).ranks[0].record == FailureRecord(0, BROKEN_GPU, "Xid 79")
+        assert host.report(0, 0).exits[0].record == FailureRecord(0, BROKEN_GPU, "Xid 79")

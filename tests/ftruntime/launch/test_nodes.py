@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from fthsdp.cli import main
 from ftruntime.health.failure_record import FailureRecord, write_failure
 from ftruntime.launch import launcher
-from ftruntime.launch.hosts import LifeReport, RankReport
+from ftruntime.launch.hosts import LifeReport, RankExit, RankReport
 from ftruntime.launch.nodes import _liveness, node, node_pool
 from ftruntime.launch.nodes._liveness import SILENT_TICKS
 from ftruntime.launch.ranks.local_ranks import JobSpec
@@ -310,5 +310,7 @@ def test_bad_input_gives_a_one_line_error(arguments, message):
 @pytest.mark.parametrize("status", [75, -15, -9])
 @pytest.mark.parametrize("line", ["UserWarning: old", "OSError: retried", "rank 0 of replica 0 ends: why"])
 def test_the_reason_for_a_restart_after_a_drain_quotes_no_earlier_warning(status, line):
-    report = LifeReport({0: RankReport(0, "a", "a", pid=7, status=status, error=line)}, is_reclaimed=True)
+    report = LifeReport(
+        {0: RankReport(0, "a", "a", pid=7, exit=RankExit(0, status, line))}, is_reclaimed=True
+    )
     assert (line in diagnose(report, view_of([0], 1), 0).reason) == line.startswith("rank")
