@@ -174,5 +174,16 @@ class Hosts(Protocol):
         """Return the idle nodes and the reason for each excluded host, or None in a job without nodes."""
         return None
 
+    def lacks_journals(self) -> bool:
+        """Return whether some ranks keep their journals in a folder that the launcher does not see."""
+        return False
+
+    def hung_up(self) -> list[Replica]:
+        """Return the replicas whose ranks are certainly gone, although not all exits were reported."""
+        return []
+
+    def finish(self, status: int) -> None:
+        """End the job on all hosts with the exit ``status``, and then stop the loop."""
+
     def close(self) -> None:
         """Let go of all ranks. Only those on nodes live on, for the next launcher."""

@@ -37,14 +37,12 @@ from ftruntime.checkpoints.runs import run_of
 from ftruntime.checkpoints.unlisted import with_unlisted
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.driver.journal import LAUNCHER, Journal
-from ftruntime.health.failure_causes import WHOLE_JOB, FailureCause, JobFailure
 from ftruntime.health.failure_record import _JOB_FINISHED, JOB_REFUSED
 from ftruntime.health.limits import HANG_S, hang_seconds, log_bytes, notice_seconds
 from ftruntime.log.noted_config import CONFIG, has_config, noted_config
 from ftruntime.observe import inform, log_as, say, say_error
 from ftruntime.observe._uncheckable import check_refusal, loss_in
 from ftruntime.observe.disk import full_disk
-from ftruntime.observe.report import host_name
 from ftruntime.observe.sample_log import describe_samples, log_failed_step
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
@@ -71,7 +69,7 @@ from ..control.candidates import candidate_of, replica_failed
 from ..control.preflight import refuse_second
 from ._continuity import Continuity
 from ._store_history import watch_history
-from .history import Ending
+from .hosts import Hosts
 from .job_state import Absences, await_view, count_lives_from, has_lost_store, is_empty, read_head
 from .launcher import Launcher
 from .nodes.node_pool import NodePool
@@ -189,13 +187,15 @@ class LaunchedJob:
             shrinks=self._spec.shrinks,
         )
         self._supervisor = view.supervisor
-        self._pool = self._listen_for_nodes(key) if options.ranks_per_node else None
+        self._hosts = self._listen_for_nodes(key) if options.ranks_per_node else self._local_host()
         self._continuity = Continuity(folder, self._checkpoints, begin_with, self._term is not None)
         self._at = Connect(str(store), options.job, self._token)
-        self._launcher = self._create_launcher()
+        journal = Journal(folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes())
+        callbacks = self._changed, self._joined, self._resume_arguments
+        self._launcher = Launcher(self._loop, view, self._hosts, self._at, folder, journal, *callbacks)
         self._reporter = self._launcher.reporter
         if self._term is not None and self._term.number:
-            self._reporter.lost_time.waited_to_start(time.monotonic() - began_s)
+            self._reporter.waited_to_start(time.monotonic() - began_s)
         self._view.config = _noted_config(options)
         self._loop.after(REVIEW_S, self._review)
         # A late save of an earlier term must not keep this one from beginning.
@@ -209,16 +209,6 @@ class LaunchedJob:
         self._at.write(folder)
         # The store comes last, so that no error leaves it running.
         self._store = None if external else self._supervise_store()
-
-    def _create_launcher(self) -> Launcher:
-        options, loop = self._options, self._loop
-        parts = options.command, self._errors, self._warm, self._families, self._logs
-        hosts = self._pool or LocalHost(loop, self._spec, self._token, self._address, *parts)
-        journal = Journal(
-            options.folder / "journals" / LAUNCHER, math.inf if options.history else log_bytes()
-        )
-        callbacks = self._changed, self._joined, self._resume_arguments
-        return Launcher(loop, self._view, hosts, self._at, options.folder, journal, *callbacks)
 
     def _open_folder(self, external: Where | None) -> str:
         """Prepare the job's folder, and return the checkpoint with which the job begins, or "". Also find
@@ -273,7 +263,7 @@ class LaunchedJob:
         self._has_joined = True
         watch_history(where(self._spec.store), self._options.folder / "journals")
         # Ranks write their configuration before they register, but a node may have yet to send it.
-        if not (self._pool and self._pool.lacks_journals) or has_config(self._options.folder / "journals"):
+        if not self._hosts.lacks_journals() or has_config(self._options.folder / "journals"):
             self._read_config()
 
     def _read_config(self) -> None:
@@ -364,7 +354,11 @@ class LaunchedJob:
 
     # -- replicas ------------------------------------------------------------------------------
 
-    def _listen_for_nodes(self, key: bytes) -> NodePool:
+    def _local_host(self) -> Hosts:
+        parts = self._options.command, self._errors, self._warm, self._families, self._logs
+        return LocalHost(self._loop, self._spec, self._token, self._address, *parts)
+
+    def _listen_for_nodes(self, key: bytes) -> Hosts:
         at = Endpoint(self._address, self._options.port)
         try:
             pool = NodePool(
@@ -432,11 +426,7 @@ class LaunchedJob:
     def _review(self) -> None:
         self._loop.after(REVIEW_S, self._review)
         self._end_if_stuck()
-        self._hand_over()
-
-    def _hand_over(self, is_last: bool = False) -> None:
-        totals = self._reporter.lost_time.totals(self._loop.now())
-        self._continuity.update(self._view.head, self._reporter.history, totals, is_last)
+        self._reporter.hand_over(self._continuity)
 
     def _is_refused(self, kind: str) -> bool:
         ends = [replica.status.life.end for replica in self._view]
@@ -461,7 +451,7 @@ class LaunchedJob:
         if not (self._supervisor.is_ending or self._is_superseded):
             reason = f"a launcher on {host} has taken over the job in {self._checkpoints}, so this one ends"
             say_error(reason)
-            self._reporter.history.note_ending(Ending("failed", reason, self._reporter.step))
+            self._reporter.launch_ended("failed", reason)
             self._is_superseded = True
             self._loop.stop()
 
@@ -473,19 +463,9 @@ class LaunchedJob:
             self._interrupted(number)
         if is_first:
             self._interruption.asked_to_stop = reason = f"the launcher got {signal.Signals(number).name}"
-            self._reporter.history.note_ending(Ending("stopping", reason, self._reporter.step))
+            self._reporter.stopping(reason, is_preempted=number != signal.SIGINT)
             if number != signal.SIGINT:
-                self._record_preemption(reason)
-            self._reporter.history.store()
-
-    def _record_preemption(self, reason: str) -> None:
-        """Store the record at once, because a scheduler may kill the launcher before the ranks have saved."""
-        code, step, history = FailureCause.PREEMPTED, self._reporter.step, self._reporter.history
-        history.add(
-            JobFailure(time.time(), WHOLE_JOB, code, reason, "job_ended", 0, step, (), (host_name(),))
-        )
-        history.end_launch()
-        self._hand_over()
+                self._reporter.hand_over(self._continuity)
 
     def _interrupted(self, number: int = signal.SIGTERM) -> None:
         self._interruption.is_early |= not self._view.all_are(ProcessState.DONE)
@@ -505,21 +485,14 @@ class LaunchedJob:
 
     def _stop(self) -> None:
         self._supervisor.end_job()
-        if self._pool is None:
-            self._loop.stop()
-        else:
-            self._pool.finish(0 if has_succeeded(self._view, self._interruption) else 1)
+        self._hosts.finish(0 if has_succeeded(self._view, self._interruption) else 1)
 
     def _conclude(self) -> None:
         """Leave the job to the next launcher, and say how this launch has ended."""
-        options, view, history = self._options, self._view, self._reporter.history
+        options, view = self._options, self._view
         succeeded = has_succeeded(view, self._interruption)
-        # The next launcher could not tell that these ranks are gone, so a resized job would wait for their
-        # leases. A node leaves them when the time after its SIGTERM runs out.
-        for replica in self._pool.hung_up() if self._pool else ():
-            self._launcher.end_lease(replica)
-        history.end_launch()
-        self._hand_over(is_last=True)  # before the term ends, upon which a successor reads it
+        self._launcher.end_unreported_lives()
+        self._reporter.hand_over(self._continuity, is_last=True)  # a successor reads it once the term ends
         self._continuity.close()
         if self._term is not None:
             self._term.announce("open" if view.busy else "ended")
@@ -535,8 +508,7 @@ class LaunchedJob:
         # A short job may end before this process hears from the store, so the folder is checked too.
         has_joined = view.head is not None or has_config(options.folder / "journals")
         head = self._last_head(has_joined, succeeded)
-        if summary := self._reporter.lost_time.summary():
-            inform(summary)
+        self._reporter.say_goodput()
         status: dict[str, Any] = {}
         if head and (options.replicas > 1 or loses_steps(view, self._interruption, head)):
             with contextlib.suppress(Unreachable):
@@ -546,8 +518,7 @@ class LaunchedJob:
             view, self._interruption, LastFacts(options.folder, head, status, has_joined, is_by_script)
         )
         self.status = end.status
-        # Closing the launcher writes it.
-        history.note_ending(Ending(end.state, end.reason, head.end.step if head else self._reporter.step))
+        self._reporter.launch_ended(end.state, end.reason, head)
         if end.failed_step:
             log_failed_step(options.folder / "journals", end.failed_step, self._supervisor.progress.samples)
         for level, line in end.lines:

@@ -382,7 +382,7 @@ class Launcher:
                 supervisor.debugger_quit(number)  # before the blame, which it forbids
             self._hosts.blame(number, failure)
             self.reporter.blamed(replica, first, failure)
-        self.end_lease(number)
+        self._end_lease(number)
         self.reporter.ended(replica, failure, report)
         self._hosts.clear_blame()
         replica.ordered, replica.prompt, self._warn_at_s[replica] = None, "", 0.0
@@ -392,7 +392,7 @@ class Launcher:
             self._rests[replica] = self._loop.after(rest_s, partial(self._end_rest, replica))
         self._state_changed(replica)
 
-    def end_lease(self, number: Replica) -> None:
+    def _end_lease(self, number: Replica) -> None:
         """End the lease of the replica's present life, whose processes must be gone."""
         if self._view.incarnation(number):
             self._ask(s.Expire(self._view.member(number)))
@@ -423,6 +423,12 @@ class Launcher:
             self.reporter.publish_job()
             if replica.state is RUNNING:
                 self._hosts.signal(replica.number, "interrupt", number)
+
+    def end_unreported_lives(self) -> None:
+        """End the leases of ranks that a node has left when the time after its SIGTERM ran out. The next
+        launcher could not tell that they are gone, so a resized job would wait for them."""
+        for number in self._hosts.hung_up():
+            self._end_lease(number)
 
     def close(self) -> None:
         self._supervisor.closed()

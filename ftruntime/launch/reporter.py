@@ -14,17 +14,20 @@ from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import AGAIN, FOR_GOOD
 from ftruntime.health.failure_causes import WHOLE_JOB, FailureCause, JobFailure, Outcome
 from ftruntime.observe import Report, inform, say, say_error
-from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, short, spares_report
+from ftruntime.observe.report import HOSTS, JOB, PLAIN, STOPPED, fitted, host_name, short, spares_report
+from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Step
 from ftruntime.wire import Loop
 
+from ._continuity import Continuity
 from ._monitoring import Monitoring, Snapshot
-from .history import HistoryKeeper
+from .history import Ending, HistoryKeeper
 from .hosts import Hosts, LifeReport
 from .lost_time import LostTime
 from .rules.diagnosis import describe_exit
 from .rules.failure import Cause, Ended, Failure
 from .rules.job_view import JobView, ReplicaView
+from .rules.outcome import EndState
 from .rules.supervisor import ProcessState
 
 ACCOUNT_S: Final = 30.0  # interval between writes of the lost time
@@ -69,6 +72,34 @@ class Reporter:
             return self._view.head.end.step
         supervisor = self._supervisor
         return supervisor.script.count.step or supervisor.progress.highest or self.lost_time.earlier.step
+
+    # -- the launch ----------------------------------------------------------------------------
+
+    def waited_to_start(self, seconds: float) -> None:
+        self.lost_time.waited_to_start(seconds)
+
+    def hand_over(self, continuity: Continuity, is_last: bool = False) -> None:
+        """Give ``continuity`` what a launcher without this folder would need."""
+        if is_last:
+            self.history.end_launch()
+        continuity.update(self._view.head, self.history, self.lost_time.totals(self._loop.now()), is_last)
+
+    def stopping(self, reason: str, is_preempted: bool) -> None:
+        """Store at once why the launch ends, because a scheduler may kill it before the ranks have saved."""
+        self.history.note_ending(Ending("stopping", reason, self.step))
+        if is_preempted:
+            what = time.time(), WHOLE_JOB, FailureCause.PREEMPTED, reason
+            self.history.add(JobFailure(*what, "job_ended", 0, self.step, (), (host_name(),)))
+            self.history.end_launch()
+        self.history.store()
+
+    def say_goodput(self) -> None:
+        if summary := self.lost_time.summary():
+            inform(summary)
+
+    def launch_ended(self, state: EndState, reason: str, head: Head | None = None) -> None:
+        """Note how the launch has ended, with the last ``head`` if that was read. ``store_last`` writes it."""
+        self.history.note_ending(Ending(state, reason, head.end.step if head else self.step))
 
     def store_last(self) -> None:
         self.lost_time.store(self._loop.now())

@@ -193,6 +193,9 @@ class LocalHost(Hosts):
     def next_gpus(self, replica: Replica, lost: frozenset[str]) -> list[str]:
         return [self.gpu(replica, position) for position in range(self._job.ranks)]
 
+    def finish(self, status: int) -> None:
+        self._loop.stop()
+
     def close(self) -> None:
         ranks = (rank for life in self._lives.values() for rank in life.ranks.values())
         kill_all(rank.process for rank in ranks if rank.exit is None)

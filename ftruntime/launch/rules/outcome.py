@@ -19,6 +19,7 @@ from .supervisor import ProcessState
 
 STEPS_LOST: Final = 3  # exit status
 Level = Literal["info", "warning", "error"]
+EndState = Literal["ended", "stopped", "failed"]
 
 
 @dataclass
@@ -46,7 +47,7 @@ class Outcome(NamedTuple):
     ``failed_step`` is the one that the last ``lines`` offer to skip, or 0."""
 
     status: int
-    state: Literal["ended", "stopped", "failed"]
+    state: EndState
     reason: str
     lines: list[tuple[Level, str]]
     failed_step: Step
@@ -79,7 +80,7 @@ def outcome(view: JobView, interruption: Interruption, facts: LastFacts) -> Outc
     # A replica that trained the last step and is given up has failed after the loop, as in an export.
     last = {member.replica for member in head.end.contributors} if head and head.finished else set()
     has_failed = interruption.gave_up or loses or any(replica.number in last for replica in given_up)
-    state: Literal["ended", "stopped", "failed"] = "failed"
+    state: EndState = "failed"
     reason = "\n".join(filter(None, [*saved * loses, interruption.gave_up, *failures]))
     if succeeded and not is_stopped:
         state, reason = "ended", ""
