@@ -192,7 +192,7 @@ class LoadMeter:
     ) -> Handshake:
         return Handshake(connection, token, who, decode, partial(self._met, who, met), fail)
 
-    def _met(self, me: PeerIdentity, met: Met, connection: Connection, peer: PeerIdentity) -> None:
+    def _met(self, me: PeerIdentity, met: Met, connection: Connection, peer: PeerIdentity) -> object:
         rank = self._ranks.get(me.position) if me.kind in ("rank", "tree") else None
         if rank is not None and isinstance(connection, MeteredConnection):
             connection.owner = rank
@@ -204,7 +204,7 @@ class LoadMeter:
             else:
                 connection.count_sent = connection.count_received = rank.peer_message
                 rank.counts["new_connections"] += peer.kind in ("rank", "tree")
-        met(connection, peer)
+        return met(connection, peer)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in FILE_EVENTS or isinstance(arguments[0], int):

@@ -108,9 +108,9 @@ class Listener:
         self._unproved[connection] = handshake
         handshake.accept()
 
-    def _proved(self, connection: Connection, who: PeerIdentity) -> None:
+    def _proved(self, connection: Connection, who: PeerIdentity) -> object:
         del self._unproved[connection]
-        self._met(connection, who)
+        return self._met(connection, who)
 
     def close(self) -> None:
         self._loop.forget(self._sock)

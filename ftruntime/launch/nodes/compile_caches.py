@@ -26,7 +26,7 @@ import msgspec
 
 from ftruntime.health.limits import compile_cache_bytes
 from ftruntime.observe import inform, say
-from ftruntime.wire import Connection, Dial, Endpoint, Frame, Listener, Loop, PeerIdentity, decoder
+from ftruntime.wire import Connection, Dial, Endpoint, Frame, Handlers, Listener, Loop, PeerIdentity, decoder
 
 PIECE_BYTES: Final = 4 << 20
 MOST_FILES: Final = 100_000  # of a listing
@@ -95,9 +95,8 @@ class CompileCaches:
 
     # -- the host that trains ------------------------------------------------------------------
 
-    def _serve(self, spare: Connection, who: PeerIdentity) -> None:
-        spare.payloads = 0
-        spare.on_message = lambda request, _: self._reply(spare, partial(self._answer, request))
+    def _serve(self, spare: Connection, who: PeerIdentity) -> Handlers:
+        return Handlers(lambda request, _: self._reply(spare, partial(self._answer, request)))
 
     def _answer(self, request: ListFiles | ReadPiece) -> CacheAnswer:
         if isinstance(request, ListFiles):
@@ -145,7 +144,7 @@ class CompileCaches:
         failed = partial(self._warn, source)
         Dial(self._loop, source, self._key, self._who, _decode_answer, partial(self._begin, source), failed)
 
-    def _begin(self, source: Endpoint, connection: Connection, who: PeerIdentity) -> None:
+    def _begin(self, source: Endpoint, connection: Connection, who: PeerIdentity) -> Handlers:
         if self._source is not None:
             self._source.lose("another copy has begun")
         self._source, self._answered_at = connection, self._loop.now()
@@ -164,10 +163,10 @@ class CompileCaches:
             self._answered_at = self._loop.now()
             self._reply(connection, partial(resume, answer))
 
-        connection.payloads = 0
-        connection.on_message = answered
-        connection.on_lost = lambda _: threading.Thread(target=abandon, name="ft-caches", daemon=True).start()
         connection.send(Frame(next(copy)))
+        return Handlers(
+            answered, lambda _: threading.Thread(target=abandon, name="ft-caches", daemon=True).start()
+        )
 
     def _copy(self, source: Endpoint) -> Copy:
         listing = yield ListFiles(self._limit, self._cpu)

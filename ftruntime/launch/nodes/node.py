@@ -43,7 +43,17 @@ from ftruntime.observe import inform, say, say_error
 from ftruntime.observe._uncheckable import copy_loss
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
-from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
+from ftruntime.wire import (
+    Connection,
+    Dial,
+    Endpoint,
+    Frame,
+    Handlers,
+    Loop,
+    PeerIdentity,
+    checked_token,
+    decoder,
+)
 from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
@@ -195,19 +205,17 @@ class Node:
     def _dial(self) -> None:
         Dial(self._loop, self._launcher, self._key, self._who, _decode, self._connected, self._disconnected)
 
-    def _connected(self, connection: Connection, who: PeerIdentity) -> None:
+    def _connected(self, connection: Connection, who: PeerIdentity) -> Handlers | None:
         if who.kind != "launcher":
             raise ConfigError(f"{self._launcher} is a {who.kind}: name the --port of fthsdp launch")
         if who.lane == self._term.lane and who.life < self._term.life:
             connection.close()
             self._disconnected("a later launcher has taken over its job")
-            return
+            return None
         if who != self._term:
             self._begin_term(who)
         if who.lane:
             self._loop.after(SUCCESSOR_S, partial(self._look_for_successor, connection))
-        connection.on_message = self._received
-        connection.on_lost = self._disconnected
         connection.lose_after(SILENT_S)
         self._connection = connection
         self._unchanged_at_join_s = self._unchanged_s
@@ -216,6 +224,7 @@ class Node:
             self._caches = CompileCaches(self._loop, self._address, self._key, self._who, cache_folders())
         inform(f"node {self.name} at {self._address} has joined the launcher at {self._launcher}")
         self._report()
+        return Handlers(self._received, self._disconnected)
 
     def _begin_term(self, launcher: PeerIdentity) -> None:
         """Forget the last launcher's orders. Its ranks save, until the new one gives its first order."""

@@ -37,7 +37,7 @@ from ftruntime.observe._uncheckable import Loss, loss_in
 from ftruntime.observe.report import host_name
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position, Replica, Step
-from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity
+from ftruntime.wire import Connection, Endpoint, Frame, Handlers, Listener, Loop, PeerIdentity
 
 from ._fleet import Fleet, Joined, Part
 from ._host_blame import HostBlame
@@ -280,7 +280,7 @@ class NodePool(Hosts):
 
     # -- reports -------------------------------------------------------------------------------
 
-    def _connected(self, connection: Connection, who: PeerIdentity) -> None:
+    def _connected(self, connection: Connection, who: PeerIdentity) -> Handlers:
         fleet, reader = self._fleet, ReportReader()
         node: Joined | None = None
         part: Part | None = None
@@ -299,8 +299,11 @@ class NodePool(Hosts):
                 self._has_batch = True
                 self._loop.soon(self._await_next_batch)
 
-        connection.payloads = 0
-        connection.decode, connection.on_message = reader.decode, received
+        def lost(reason: str) -> None:
+            if node and node.connection is connection:  # or it was refused under the name of another
+                self._disconnected(node, reason)
+
+        return Handlers(received, lost, reader.decode)
 
     def _steady_part(self, node: Joined) -> Part | None:
         """Return what ``node`` runs, unless a repetition of its report could still ask for an action."""
@@ -355,7 +358,6 @@ class NodePool(Hosts):
             fleet.nodes.pop(name).connection.close()
         host = self._blame.host_of(name)
         node = fleet.nodes[name] = Joined(name, connection, report, host, fleet.tick, fleet.tick)
-        connection.on_lost = lambda reason: self._disconnected(node, reason)
         self._placement.joined(node)
         # The node may run ranks already: it has reconnected, or an earlier launcher has started them.
         work, part = report.assignment, None

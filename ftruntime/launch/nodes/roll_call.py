@@ -8,7 +8,7 @@ from typing import Final
 
 from ftruntime.launch.terms import Term
 from ftruntime.observe import inform
-from ftruntime.wire import Connection, Endpoint, Listener, Loop, PeerIdentity, decoder
+from ftruntime.wire import Connection, Endpoint, Handlers, Listener, Loop, PeerIdentity, decoder
 
 from .node_messages import HEARTBEAT_S, NodeReport
 
@@ -88,7 +88,7 @@ class RollCall:
         loop.soon(look)
         loop.run()
 
-    def _connected(self, connection: Connection, who: PeerIdentity) -> None:
+    def _connected(self, connection: Connection, who: PeerIdentity) -> Handlers:
         def reported(report: NodeReport, payload: object) -> None:
             self._ranks_seen_s[connection] = self._loop.now() if report.pids else -math.inf
             if report.pids and report.vitals.is_saving:
@@ -100,5 +100,4 @@ class RollCall:
         if not self._ranks_seen_s:
             self._gathered_s = max(self._began_s + GATHER_S, self._loop.now() + STRAGGLE_S)
         self._ranks_seen_s[connection] = -math.inf
-        connection.payloads = 0
-        connection.on_message = reported
+        return Handlers(reported)

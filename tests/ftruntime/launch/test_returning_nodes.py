@@ -35,7 +35,8 @@ class Fleet:
         return lambda ended, is_last: self.exits.append((work.replica, ended.position))
 
     def connect(self, seat):
-        self.links[seat] = SimpleNamespace(send=lambda frame: None, close=lambda: None)
+        link = SimpleNamespace(send=lambda frame: None, close=lambda: None)
+        self.links[seat] = self.pool._connected(link, None)
 
     def disconnect(self, seat):
         self.links.pop(seat).on_lost("closed by the peer")
@@ -46,7 +47,7 @@ class Fleet:
             for seat, link in self.links.items():
                 work = None if seat == "spare" else Assignment(seat[0], 0, seat[1], 1, at)
                 pids = {seat[1]: 1} if work else {}
-                self.pool._reported(link, NodeReport(f"{seat}/1/a", at, work, pids, (), False))
+                link.on_message(NodeReport(f"{seat}/1/a", at, work, pids, (), False), None)
             self.pool._tick()
 
     def trickle(self, seats):
