@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from random import Random
 from typing import Any, Final
 
@@ -17,7 +17,7 @@ from faultinject.vocabulary.network import LinkFlap
 from faultinject.vocabulary.store import StoreEmpty
 from faultinject.vocabulary.transfer import LoaderStuck
 
-from ._coincidences import draw_coincidence
+from ._coincidences import draw_coincidence, injection_of
 from .costs import SILENT_STALL_S, catch_up_s, restart_s
 from .history import Change, Habit, History, Injection, Launch, Script, WaitTrait, Way
 
@@ -205,11 +205,10 @@ def _with_replaced_launcher(r: Random, history: History) -> History:
     onset = _onset(r, history, range(first_step, min(last.until, first_step + 6)), follows=False)
     frozen = {"replica": 0, "duration": spread(r, 25, 300)}
     kind, fields = r.choice((("launcher_killed", {}), ("launcher_down", frozen)))
-    make: Callable[..., Any] = (KINDS | JOB_KINDS)[kind]
     others = [one for one in last.faults if not isinstance(one.fault, StoreEmpty)][: r.randrange(3)]
     # With a spare, the successor can train although the old launcher keeps its nodes.
     spares = 0 if last.elastic else r.randrange(2)
-    last = replace(last, spares=spares, faults=(Injection(make(**onset, **fields)), *others))
+    last = replace(last, spares=spares, faults=(injection_of(kind, **onset, **fields), *others))
     return replace(history, launches=(*earlier, last), has_bucket=True)
 
 
@@ -363,8 +362,7 @@ def _faults(r: Random, history: History, launch: Launch, first_step: int) -> tup
             r, kind, launch, at_leader="point" in onset and POINTS[onset["point"]].where == "leader"
         )
         calls = r.choice((0, 0, r.randint(1, 8), r.randint(1, 40)))
-        make: Callable[..., Any] = (KINDS | JOB_KINDS)[kind]
-        faults.append(Injection(make(**onset, **fields), follows, calls))
+        faults.append(injection_of(kind, follows, calls, **onset, **fields))
     if faults and r.random() < 0.08:
         faults += [replace(faults[-1], follows=True)] * r.randint(1, 6)
     return tuple(faults)
@@ -385,9 +383,8 @@ def _everyday_fault(r: Random, launch: Launch, step: int, only_kind: str = "") -
         choices += [("link_flap", {**host, "duration": spread(r, 7, 55)})]
         choices += [("link_flap", {"building": 0, **outage})] * launch.hosts
     kind, fields = r.choice([choice for choice in choices if only_kind in ("", choice[0])])
-    make: Callable[..., Any] = KINDS[kind]
     point = r.choice(("compute.launch", "compute.bucket", "round.reduced", "apply.done"))
-    return Injection(make(point=point, step=step, **fields))
+    return injection_of(kind, point=point, step=step, **fields)
 
 
 def _onset(r: Random, history: History, steps: range, follows: bool) -> dict[str, Any]:

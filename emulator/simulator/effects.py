@@ -215,9 +215,7 @@ class Effects:
         else:
             self._is_stuck(costs.FREEZE, ranks, fault.duration)
         is_at_end = self._judge.observer.newest.step >= self._launch.until or self._judge.may_end_early
-        self._account.may_fail_job |= (
-            is_at_end and fault.duration > costs.GIVE_UP_S
-        )  # it is idle after its loop
+        self._account.may_fail_job |= is_at_end and fault.duration > costs.GIVE_UP_S  # idle after its loop
         for process in self._on([self._host(fault)]) if fault.host else [rank.process for rank in ranks]:
             signals.suspend(process, fault.duration)
 

@@ -230,9 +230,8 @@ class Judge:
 
     def _continue_if_stopped(self) -> None:
         """A launch or ``tell go-back`` continues a job that has stopped."""
-        if (
-            self.observer.highest_step + 1 >= self.must_stop_at
-        ):  # the last commit may not have reached a script
+        # The last commit may not have reached a script.
+        if self.observer.highest_step + 1 >= self.must_stop_at:
             self.must_stop_at = math.inf
 
     def started(self, rank: Rank) -> None:
@@ -378,7 +377,7 @@ class Judge:
             elif (
                 found[1]
                 and step < observer.newest.step
-                and not (observer.ordered or observer.may_lose_steps())
+                and not (observer.ordered or self.account.may_lose_steps())
             ):
                 self.report("last line", f"the job has reached step {observer.newest.step}: {found.string}")
             elif found[2] and status == 1 and self.is_preempted:

@@ -262,7 +262,7 @@ class Observer:
             is_withdrawn = any(self._is_given_up(save) for save in last)
             if lost := [save for save in earlier if not self._is_given_up(save)]:
                 self._report("lost save", f"{went}, although {lost[-1].path} was written whole")
-            elif not (cut_off or is_withdrawn or self.may_lose_steps()):
+            elif not (cut_off or is_withdrawn or self.account.may_lose_steps()):
                 self._report("lost steps", f"{went}, although a replica could keep or save step {rank.step}")
         self.take_back(state.step)
         for save in cut_off:
@@ -271,9 +271,6 @@ class Observer:
             other.step = min(other.step, state.step)
         self.newest = state
         self.rollbacks.append((kernel.now, state.step))
-
-    def may_lose_steps(self) -> bool:
-        return self.account.may_lose_steps()
 
     def _is_given_up(self, save: Save) -> bool:
         """Return whether ``save`` was made after an error, and a later one has replaced it, or the script has

@@ -31,7 +31,7 @@ from ftruntime.driver.journal import Journal
 from ftruntime.driver.process import FOR_GOOD
 from ftruntime.health.failure_causes import FailureCause
 from ftruntime.health.heartbeat import Condition, Vitals
-from ftruntime.observe import Report, inform, say
+from ftruntime.observe import inform, say
 from ftruntime.observe.holdup import prompt_line
 from ftruntime.protocol import store as s
 from ftruntime.protocol.config import Timeouts
@@ -103,10 +103,10 @@ class Launcher:
         self._counted = {replica: replica.life for replica in view}  # the lives on disk
         self._rests: dict[ReplicaView, Timer] = {}  # each starts a replica after its backoff
         self._warn_at_s: dict[ReplicaView, float] = {}  # that it still waits for hosts
-        self.reporter = Reporter(loop, view, hosts, lives, journal, self._publish)
+        self.reporter = Reporter(loop, view, hosts, lives, journal, lambda one: self._client.publish(one))
         self._launched_at = time.time()
         self._calls = 0
-        self._earlier_stop = EarlierStop(loop, self._ask, self._store_problem)
+        self._earlier_stop = EarlierStop(loop, self._ask, lambda: self._client.reason)
         self._store_outages = StoreOutages(loop, self._ask, self.reporter.lost_time)
         token = checked_token(at.token)
         callbacks = StoreCallbacks(self._answered, self._watched, view.see_leaders)
@@ -443,12 +443,6 @@ class Launcher:
     def _ask(self, request: s.Request) -> None:
         self._calls += 1
         self._client.ask(self._calls, request)
-
-    def _publish(self, report: Report) -> None:
-        self._client.publish(report)
-
-    def _store_problem(self) -> str:
-        return self._client.reason
 
     def _answered(self, call: int, answer: s.Answer) -> None:
         self._store_outages.heard()

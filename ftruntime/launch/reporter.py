@@ -98,7 +98,7 @@ class Reporter:
             inform(summary)
 
     def launch_ended(self, state: EndState, reason: str, head: Head | None = None) -> None:
-        """Note how the launch has ended, with the last ``head`` if that was read. ``store_last`` writes it."""
+        """Note how the launch has ended, at the last ``head`` if that was read. ``store_last`` writes it."""
         self.history.note_ending(Ending(state, reason, head.end.step if head else self.step))
 
     def store_last(self) -> None:

@@ -190,14 +190,10 @@ class Node:
         if self._has_succeeded and self.status == 0:
             self._families.release()
         self._families.close()
-        self._check.close()
-        if self._caches is not None:
-            self._caches.close()
-        for opened in (self._errors, self._meeting, self._next_meeting, self._sponsor, self._connection):
-            if opened is not None:
-                opened.close()
-        if self._logs is not None:
-            self._logs.close()
+        meetings = self._meeting, self._next_meeting, self._sponsor
+        for part in (self._check, self._caches, self._errors, *meetings, self._connection, self._logs):
+            if part is not None:
+                part.close()
         self._warm.close()
 
     # -- the launcher --------------------------------------------------------------------------

@@ -36,7 +36,7 @@ def blame(
     ends: Mapping[Position, RankExit],
     has_stepped: bool = False,
 ) -> Failure:
-    """Return ``failure`` with its culprits, their fault and a finding, from the ``ends`` of all its ``ranks``.
+    """Return ``failure`` with its culprits, their fault and a finding, from the ``ends`` of its ``ranks``.
     ``has_stepped`` says that a script without a Trainer was past its start."""
     failed, positions = failure.statuses, {one.rank: position for position, one in ranks.items()}
 

@@ -53,12 +53,8 @@ from .stalls import FULL, Stalls
 
 TRIES: Final = 5  # the default of ``fthsdp launch --tries``
 SHRUNK_TRIES: Final = 2  # shrunk lives in a row that may fail before a whole one is tried
-LOST_HOST_S: Final = (
-    55.0  # for a silent host of the only copy, while its other hosts show that the network works
-)
-STRAGGLING_S: Final = (
-    10.0  # a rollback waits so long for restarts, so that those of one failure train together
-)
+LOST_HOST_S: Final = 55.0  # for a silent host of the only copy, while its others show that the network works
+STRAGGLING_S: Final = 10.0  # a rollback waits so long, so that the restarts of one failure train together
 NO_EXPORT: Final = (
     "it is the main replica, and has no hosts for the code after the loop: launch the job again"
 )
@@ -305,7 +301,7 @@ class Supervisor:
                 replica.life.waiting_looks = 0
             for member in head.end.contributors:
                 if member.replica in self._replicas:
-                    self._trained(self[member.replica])
+                    self[member.replica].policy.proved = True
                     self[member.replica].life.may_miss_order = False
         late = [n for n in self._replicas if head.finished and self.progress.misses_the_end(n)]
         late = [number for number in late if self[number].state is ProcessState.RESTING]
@@ -318,7 +314,7 @@ class Supervisor:
         self.script.see(count)
         if self.script.count.step:
             self.progress.see_steps(count)
-            self._trained(self[number])
+            self[number].policy.proved = True
             self[number].policy.reset_backoff()  # nobody trains while it rests
         if self.script.count.signs:
             self._deadlines.see(number, count)
@@ -329,9 +325,6 @@ class Supervisor:
         if due is not None and due != life.due:
             self.due_work.see(life.due, due)
             life.due = due
-
-    def _trained(self, replica: ReplicaStatus) -> None:
-        replica.policy.proved = True
 
     def announced(self, number: Replica, cause: Cause) -> None:
         """Record that the present life will leave for ``cause``."""
@@ -602,7 +595,7 @@ class Supervisor:
     def _count_start(self, replica: ReplicaStatus, end: Failure, cause: Cause, now: float) -> str:
         short = replica.age_s(now) < QUICK_S
         if replica.registered and not short:
-            self._trained(replica)
+            replica.policy.proved = True
         if cause in (Cause.JOB_ENDS, Cause.PREEMPTED):
             return ""
         if end.how is Ended.PHASE_OVER:  # or the delay would double with each short phase
