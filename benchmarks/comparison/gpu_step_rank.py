@@ -26,7 +26,7 @@ from ftruntime.driver import Driver
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.model.accelerator import OnDevice
 from ftruntime.train.model.tensor_memory import bytes_of
-from ftruntime.train.state.totals import TotalsFormat
+from ftruntime.train.state.totals import TotalsFormat, UsedFlags
 from ftruntime.train.state.trainee import TorchTrainee
 
 WIDTH, HIDDEN, TOKENS = 128, 352, 2048
@@ -207,6 +207,7 @@ def _fit_runtime_to_stand_in() -> None:
         return totals._replace(weight=2.0, samples=2.0), changes
 
     mock.patch.object(TotalsFormat, "read", with_weight).start()
+    mock.patch.object(UsedFlags, "unused", lambda *given: set()).start()
     mock.patch.object(TorchTrainee, "scale", property(lambda _: 1.0, lambda _, scale: None)).start()
 
 

@@ -177,8 +177,7 @@ def whole_units(size: int) -> int:
 
 
 def _zeros(pool: Pool, size: int, item: int) -> Bytes:
-    """Return a block of negative zeros. Adding them changes no bit, whereas +0 would erase the -0 that marks
-    the gradient of an unused parameter."""
+    """Return a block of negative zeros. Adding them changes no bit, whereas +0 would turn -0 into +0."""
     block = pool.take(size)
     block.fill(0)
     block[item - 1 :: item] = 0x80

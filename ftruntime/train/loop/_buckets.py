@@ -12,7 +12,6 @@ from ftruntime.driver import Work
 from ftruntime.driver.compute_memory import ComputeMemory
 from ftruntime.train.model.bucket_groups import Group, Piece, floats_of
 from ftruntime.train.model.layout import ReplicaLayout
-from ftruntime.train.model.unused import UNUSED, UsedMarks, mark_used
 from ftruntime.train.state.named_losses import NamedLosses
 from ftruntime.train.torch_internals import views_like
 
@@ -25,7 +24,6 @@ class JobBuckets:
 
     count:          their number, which exceeds that of ``groups`` if named ``losses`` share parameters
     scaler:         the script's, whose scale is taken out of the gradients that enter the buckets
-    marked:         the parameters whose zeros say that they are unused
     has_one_scale:  whether all buckets of a step must have the same factor in ``Work.scales``, because they
                     serve as the reduced gradients of the only replica
     """
@@ -44,10 +42,8 @@ class JobBuckets:
         self.losses = losses
         self.scaler = scaler
         self.count = len(groups) + (len(losses.bucket_bytes) if losses else 0)
-        self.marked: set[Tensor] = set()
         self.has_one_scale = False
         self.gradient_streams = GradientStreams(torch.device("cpu" if place.on_cpu else place.device))
-        self._marks = UsedMarks()
 
     def group(self, bucket: int) -> Group:
         return self.groups[bucket % len(self.groups)]
@@ -59,7 +55,7 @@ class JobBuckets:
         end = 0  # of the pieces that follow each other from the start
         for piece, gradient in gradients:
             if gradient is None:
-                flat.narrow(0, piece.start, piece.numel).fill_(UNUSED if piece.param in self.marked else 0.0)
+                flat.narrow(0, piece.start, piece.numel).zero_()
             elif piece.numel:
                 pieces.append(piece)
                 sources.append(gradient)
@@ -82,17 +78,20 @@ class JobBuckets:
                 multiply(flat, factor)
             elif not is_one(factor):
                 torch._foreach_mul_(targets, factor)
-        mark = self._marks.mark if is_whole and not flat.is_cpu else mark_used
-        mark(flat, [piece.start for piece in pieces])
 
 
 class StepBuckets:
-    """Holds the buckets of ``work`` during one run of the loop's body. The driver has the ``sent`` ones."""
+    """Holds the buckets of ``work`` during one run of the loop's body.
+
+    sent:  the buckets that the driver has
+    used:  the parameters for which this rank has given a gradient
+    """
 
     def __init__(self, job: JobBuckets, work: Work) -> None:
         self.job = job
         self.work = work
         self.sent: set[int] = set()
+        self.used: set[Tensor] = set()
 
     def floats(self, bucket: int) -> Tensor:
         """Return the numbers of ``bucket``. A GPU allocates it at the first call."""
@@ -100,13 +99,6 @@ class StepBuckets:
         if not isinstance(block, Tensor):
             block = self.job.place.tensor(block)
         return floats_of(block, self.job.group(bucket))
-
-    def clear(self, bucket: int) -> None:
-        """Fill ``bucket`` as if none of its parameters had a gradient."""
-        flat = self.floats(bucket).fill_(UNUSED)
-        for param, start, numel in self.job.group(bucket).pieces:
-            if param not in self.job.marked:
-                flat[start : start + numel].zero_()
 
     def send(self, *buckets: int) -> None:
         """Report ``buckets`` with one event."""

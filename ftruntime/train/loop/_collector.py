@@ -28,11 +28,13 @@ class Outcome:
 
     is_stale:     whether it has sent a bucket too early, so that its round is withdrawn
     must_repeat:  whether its gradients are of no use, so that the body runs again
+    used:         the names of the parameters that have got a gradient at this rank
     """
 
     checks: StepChecks
     is_stale: bool = False
     must_repeat: bool = False
+    used: frozenset[str] = frozenset()
 
 
 class Collector:
@@ -141,9 +143,6 @@ class Collector:
     def why_late(self) -> str:
         """Return why this step's buckets have not left during its backward pass, if that is known."""
         return ""
-
-    def mark_unused(self) -> None:
-        """From now on, mark missing gradients, so that the update skips parameters that no replica used."""
 
     def reshard(self) -> None:
         """Free gathered parameters, which would be stale after a change of the shards."""

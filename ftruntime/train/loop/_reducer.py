@@ -74,7 +74,7 @@ class Reducer:
                     param.grad = None
                 elif group.module is None and param.grad is not None:
                     add_scaled(flat[start : start + numel], flat_gradient(param), self.scale.unit)
-                    flat[start : start + numel][:1].add_(0.0)  # removes the mark of an unused parameter
+                    self.buckets.used.add(param)
 
     @torch.no_grad()
     def _start(self, bucket: int, rescale: Number, unit: Number, is_async: bool) -> list[Reduction]:
@@ -113,6 +113,7 @@ class Reducer:
     def _gather(self, part: Part, values: Tensor, first: Number, second: Number) -> None:
         """Copy the gradients of ``part`` into ``values``, times ``first`` and then times ``second``."""
         gradients = [(piece, _dense_gradient(piece.param)) for piece in part.packed]
+        self.buckets.used.update(piece.param for piece, gradient in gradients if gradient is not None)
         if is_one(first) and values.is_cpu:
             self._job.fill(values, gradients, second)
             return

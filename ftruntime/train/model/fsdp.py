@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from itertools import accumulate
 from typing import Any
@@ -62,7 +62,6 @@ class FsdpGroup:
     params:  the sharded parameters that require gradients
     tied:    those that were tied after ``fully_shard``, for which FSDP reduces one gradient for each use
     starts:  each parameter's offset in the flat gradient, whose length with padding is ``elements``
-    marked:  the parameters that get negative zeros where they have no gradient (``unused``)
     """
 
     def __init__(self, group: Any) -> None:
@@ -87,7 +86,6 @@ class FsdpGroup:
         policies = [param.mp_policy for param in group.fsdp_params]  # in torch 2.16 the group has none
         self.sums_in_float16 = torch.float16 in {one.reduce_dtype or one.param_dtype for one in policies}
         self.predivisor = 1  # of each rank's gradients, before they are summed
-        self.marked: set[Tensor] = set()
         self.resumes_at: Callable[[], str] = str  # see ``changed_requires_grad``
         starts = dict(zip(self.params, self.starts, strict=True))
         self._start_of = {param: starts[param.sharded_param] for param in trained}
@@ -101,11 +99,14 @@ class FsdpGroup:
         self._has_one_rank = self.mesh.size() == 1
         self._pass_stream: Any = None  # on which a group of one rank has packed its newest flat gradient
 
-    def hooked(self, hook: Callable[[Tensor], float | None]) -> AbstractContextManager[None]:
+    def hooked(
+        self, hook: Callable[[Tensor], float | None], on_used: Callable[[Iterable[Tensor]], None]
+    ) -> AbstractContextManager[None]:
         """Within the block, call ``hook`` with each flat gradient, summed over the ranks. It always has the
         length ``elements``, with zeros for parameters that got no gradient. If the hook returns a number, the
-        gradient is divided by it before it goes into ``param.grad``."""
-        self._hook = hook
+        gradient is divided by it before it goes into ``param.grad``. Before that, ``on_used`` gets the
+        parameters that have a gradient at this rank."""
+        self._hook, self._on_used = hook, on_used
         return fsdp_sums_hooked(self._group, self._post_backward, self._reduced)
 
     def predivide_float16(self) -> None:
@@ -141,6 +142,7 @@ class FsdpGroup:
             if self._has_one_rank:
                 self._pass_stream = self._group.device_handle.current_stream()
             self._reducing = list(filter(_has_gradient, self._packed()))
+            self._on_used(param.sharded_param for param in self._reducing)
             if self._reducing != list(self._start_of):
                 self._add_zeros()
                 self._reducing = list(filter(_has_gradient, self._packed()))
@@ -178,16 +180,13 @@ class FsdpGroup:
             if ran or len(missing) < len(params):
                 for param in missing:
                     whole = param.unsharded_param
-                    whole.grad = torch.full_like(whole, self._zero_of(param), dtype=whole.grad_dtype)
+                    whole.grad = torch.zeros_like(whole, dtype=whole.grad_dtype)
 
     def _unify_types(self) -> None:
         if any(param.unsharded_accumulated_grad is not None for param in self._start_of):
             for param in self._start_of:  # FSDP wants one type for all
                 if param.unsharded_accumulated_grad is None and _has_gradient(param):  # never in torch 2.16
                     param.to_accumulated_grad_if_needed()
-
-    def _zero_of(self, param: Any) -> float:
-        return -0.0 if param.sharded_param in self.marked else 0.0
 
     def _reduced(self, flat: Tensor) -> None:
         whole = not self.tied and self._reducing == list(self._start_of)
@@ -215,9 +214,7 @@ class FsdpGroup:
             self._pass_stream.wait_stream(reading)
 
     def _with_zeros(self, flat: Tensor) -> Tensor:
-        whole = flat.new_empty(self.elements)
-        for param, start in self._start_of.items():
-            whole.narrow(0, start, _padded(param)).fill_(self._zero_of(param))
+        whole = flat.new_zeros(self.elements)
         for param, part in zip(self._reducing, flat.split(list(map(_padded, self._reducing))), strict=True):
             if param not in self._start_of:
                 raise changed_requires_grad(param._param_fqn, "thawed", self.resumes_at())

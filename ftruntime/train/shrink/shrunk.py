@@ -109,6 +109,8 @@ class ShrunkProcess(RankProcess):
         if me.checkpoints is None:
             raise LayoutError("FTHSDP_CHECKPOINTS is not set: a shrunk replica reads the initial state there")
         self.config = whole.at(self._positions[0]).config
+        totals = list(self.config.ftar.buckets[len(self._masters.buckets[self._positions[0]]) :])
+        check_equal({"the size of the totals": totals}, {"the size of the totals": trainee.more_bucket_bytes})
         true, padded = (sum(math.prod(s.shape) for s in side.shardings) for side in (whole, self._link))
         speed = me.ranks / whole.ranks * (true / padded)  # matmuls take as long on zeros
         self._shrunk = ShrunkLayout(me.missing, speed, whole.batch * self._layout.batch_ranks)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
-import torch
 from torch import Tensor
 
 from ftruntime.train.model.accelerator import norm_pieces, norms_of, sum_of_squares
-from ftruntime.train.model.bucket_groups import Group, is_narrow
 
 from .norms import SquareNorm
 from .totals import TotalsFormat
@@ -19,16 +17,14 @@ class SumReads:
 
     Once the device has done what ``queue`` gives it, the host has ``square_norm`` and these copies:
 
-    head:    the result of ``TotalsFormat.head_of``
-    firsts:  the result of ``UnusedParameters.firsts``
+    head:   the result of ``TotalsFormat.head_of``
+    flags:  the result of ``TotalsFormat.flags_of``
     """
 
-    def __init__(
-        self, sums: Sequence[Tensor], groups: Sequence[Group], norm: SquareNorm, totals: TotalsFormat
-    ) -> None:
+    def __init__(self, sums: Sequence[Tensor], norm: SquareNorm, totals: TotalsFormat) -> None:
         self.address = sums[-1].data_ptr()
         self._head = totals.head_of(sums[-len(totals.bucket_bytes)])
-        self._firsts = list(_first_elements(sums, groups))
+        self._flags = totals.flags_of(sums)
         spans = norm.spans_of(sums).items()
         self._pieces = [(list(norm_pieces(blocks, dtype)), copies) for (copies, dtype), blocks in spans]
         self._has_queued_gradients = False
@@ -39,22 +35,16 @@ class SumReads:
             return
         self._has_queued_gradients = True
         self._norms = [(_to_host(norms_of(pieces)), copies) for pieces, copies in self._pieces]
-        self.firsts = _to_host(torch.cat(self._firsts)) if self._firsts else torch.empty(0, device="cpu")
-        self._pieces, self._firsts = [], []
+        self._pieces = []
 
     def queue(self) -> None:
         self.queue_gradients()
         self.head = _to_host(self._head)
+        self.flags = _to_host(self._flags)
 
     def square_norm(self) -> float:
         """Return the same bits as ``SquareNorm`` does."""
         return sum(sum_of_squares(norms) / copies for norms, copies in self._norms)
-
-
-def _first_elements(sums: Sequence[Tensor], groups: Sequence[Group]) -> Iterator[Tensor]:
-    for block, group in zip(sums, groups, strict=False):
-        bits = block.view(torch.int16 if is_narrow(block, group) else torch.int32)
-        yield from (bits[start : start + 1] for _, start, numel in group.pieces if numel)
 
 
 def _to_host(values: Tensor) -> Tensor:

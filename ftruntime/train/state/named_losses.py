@@ -15,7 +15,6 @@ from torch import Tensor, nn
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.model.bucket_groups import Group
-from ftruntime.train.model.unused import UNUSED
 
 TrainedBy: TypeAlias = nn.Module | Iterable[nn.Parameter]
 
@@ -56,9 +55,7 @@ class NamedLosses:
 
     def combine(self, sums: Sequence[Tensor], weights: Mapping[str, float]) -> list[Tensor]:
         """Divide each loss's gradients in ``sums`` by its weight, and add them into one set of buckets."""
-        combined = [
-            sums[0].new_full((group.elements,), UNUSED, dtype=torch.float32) for group in self._groups
-        ]
+        combined = [sums[0].new_zeros(group.elements, dtype=torch.float32) for group in self._groups]
         for name, loss in self.by_name.items():
             for bucket, group in enumerate(self._groups if weights[name] else ()):
                 flat = sums[loss.first_bucket + bucket].view(torch.float32)

@@ -1,7 +1,7 @@
-"""Defines the last bucket of a step, which holds the loss, its weight, counts and the changes of buffers.
+"""Defines the last bucket of a step: the loss, its weight, counts, the used parameters and buffers' changes.
 
 Replicas sum it like a gradient. A replica that catches up gets it with the gradients, so it divides by the
-same weight and sees the same loss.
+same weight, sees the same loss, and skips the same parameters.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ftruntime.train.model.layout import ReplicaLayout
 
 from .buffers import Buffers
 
-HEAD: Final = 4  # float32 elements before the metrics, which have two each, and the changes of buffers
+HEAD: Final = 4  # float32 elements before the metrics, which have two each
 SAMPLES: Final = 2  # the element that counts the samples
 
 
@@ -46,23 +46,57 @@ class Tally:
         self.loss: Tensor | float = 0.0
         self.weight: Tensor | float = 0.0
         self.metrics: dict[str, tuple[Tensor | float, Tensor | float]] = {}  # the sum and its weight
+        self.used: frozenset[str] = frozenset()  # the names of the parameters that have got a gradient
 
     def add_metric(self, name: str, total: Tensor | float, weight: Tensor | float) -> None:
         total_before, weight_before = self.metrics.get(name, (0.0, 0.0))
         self.metrics[name] = (total_before + total, weight_before + weight)
 
 
+class UsedFlags:
+    """Has an element for each trained parameter of a replica, ``count`` in all, which a rank sets to 1 if it
+    has a gradient. If the sum is 0, the optimizer skips that parameter, as in a plain loop.
+
+    The elements of this pipeline stage's parameters, ``names``, begin at ``first``.
+    """
+
+    def __init__(self, names: Sequence[str] = (), first: int = 0, count: int = 0) -> None:
+        self.count = count
+        self._names = names
+        self._own = slice(first, first + len(names))
+        self._last: tuple[frozenset[str], Tensor] | None = None  # a copy from the host waits for the device
+
+    def write(self, flags: Tensor, used: frozenset[str]) -> None:
+        if not self._names:
+            return
+        if self._last is None or self._last[0] != used:
+            self._last = used, flags.new_tensor([name in used for name in self._names])
+        flags[self._own].copy_(self._last[1])
+
+    def unused(self, sums: Tensor) -> set[str]:
+        """Return the names that no rank has used, given the ``sums`` of the flags."""
+        counts = sums[self._own].tolist() if self._names else []
+        return {name for name, count in zip(self._names, counts, strict=True) if not count}
+
+
 class TotalsFormat:
-    """Packs a step's loss, counts, metrics (``names``) and ``buffers`` changes into a bucket, and unpacks it.
+    """Packs a step's loss, counts, metrics (``names``), ``flags`` and ``buffers`` changes, and unpacks them.
 
     ``bucket_bytes`` has the bucket's size. Buckets above ``EXACT_BYTES`` may be sent in lower precision, so
-    the buffer changes get a second bucket if the first would exceed that.
+    the flags and the buffer changes each begin a further bucket if the last would exceed that.
 
     With a ``scaler``, one more element says whether the step ``is_scaled_up``. A replica that catches up
     needs that before its own scaler has reached the step.
     """
 
-    def __init__(self, buffers: Buffers, names: Sequence[str] = (), scaler: GradScaler | None = None) -> None:
+    def __init__(
+        self,
+        buffers: Buffers,
+        names: Sequence[str] = (),
+        scaler: GradScaler | None = None,
+        flags: UsedFlags | None = None,
+    ) -> None:
+        self.flags = flags or UsedFlags()
         self.scaler = scaler
         self.buffers = buffers
         self.names = names
@@ -70,13 +104,17 @@ class TotalsFormat:
         if 4 * self._head > EXACT_BYTES:
             most = len(names) + (EXACT_BYTES // 4 - self._head) // 2
             raise ConfigError(f"there are {len(names)} metrics: give at most {most}")
-        sizes = [4 * self._head, 4 * buffers.elements]
-        self.bucket_bytes = sizes if sum(sizes) > EXACT_BYTES else [sum(sizes)]
+        self._changes_at = self._head + self.flags.count
+        self.bucket_bytes = [4 * self._head]
+        for size in filter(None, [4 * self.flags.count, 4 * buffers.elements]):
+            if self.bucket_bytes[-1] + size > EXACT_BYTES:
+                self.bucket_bytes.append(0)
+            self.bucket_bytes[-1] += size
 
     def write(self, blocks: Sequence[Tensor], tally: Tally, layout: ReplicaLayout) -> None:
         """Sum loss, counts, metrics and buffer changes over the replica into ``blocks``. All its ranks call
         it."""
-        bucket = blocks[0].new_zeros(self._head + self.buffers.elements, dtype=torch.float32)
+        bucket = blocks[0].new_zeros(self._changes_at + self.buffers.elements, dtype=torch.float32)
         # ``fill_``, because assigning a number would copy it from the host, which waits for the device.
         if layout.counts_loss:
             bucket[0].fill_(tally.loss)
@@ -93,7 +131,8 @@ class TotalsFormat:
                 bucket[at].fill_(value)
         if self.scaler is not None:
             bucket[self._head - 1].fill_(self.scaler.get_scale() > 1)
-        self.buffers.take_changes(bucket[self._head :])
+        self.flags.write(bucket[self._head :], tally.used)
+        self.buffers.take_changes(bucket[self._changes_at :])
         if layout.ranks > 1:
             dist.all_reduce(bucket)
         torch.split_with_sizes_copy(bucket.view(torch.uint8), list(map(len, blocks)), out=list(blocks))
@@ -101,6 +140,12 @@ class TotalsFormat:
     def head_of(self, first: Tensor) -> Tensor:
         """Return a float32 view of the start of the bucket ``first``, where the fields of ``Totals`` lie."""
         return first[: 4 * self._head].view(torch.float32)
+
+    def flags_of(self, sums: Sequence[Tensor]) -> Tensor:
+        """Return a float32 view of the ``flags`` in the last buckets of ``sums``."""
+        first, *others = sums[-len(self.bucket_bytes) :]
+        rest = others[0] if 4 * self._changes_at > EXACT_BYTES else first[4 * self._head :]
+        return rest[: 4 * self.flags.count].view(torch.float32)
 
     def read(self, blocks: Sequence[Tensor], head: Tensor | None = None) -> tuple[Totals, Tensor]:
         """Unpack the summed loss, counts and metrics, and the buffer changes, from ``blocks``. This waits for
@@ -110,4 +155,4 @@ class TotalsFormat:
         is_scaled_up = self.scaler is not None and pairs.pop() > 0
         sums = dict(zip(self.names, pairs[::2], strict=True))
         weights = dict(zip(self.names, pairs[1::2], strict=True))
-        return Totals(loss, weight, samples, damaged, sums, weights, is_scaled_up), bucket[self._head :]
+        return Totals(loss, weight, samples, damaged, sums, weights, is_scaled_up), bucket[self._changes_at :]

@@ -80,7 +80,7 @@ def test_bfloat16_halves_the_bytes_of_large_buckets_within_the_error_of_the_manu
         one._sum = lambda tensor, *rest, start=one._sum: sent.append(tensor.nbytes) or start(tensor, *rest)
     grads = {me: [torch.randn(length, generator=chance) for length in lengths] for me in ring.ids}
     for own in grads.values():
-        own[0][0] = -0.0  # marks an unused parameter
+        own[0][0] = -0.0
     requests = ring.requests(grads)
     requests[ring.ids[2]] = requests[ring.ids[2]]._replace(grads=None)
     first, *others = ring.finish(ring.start(requests)).values()

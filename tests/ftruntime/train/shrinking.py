@@ -9,7 +9,9 @@ import signal
 import sys
 import time
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -21,9 +23,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel
 from torch.nn import functional as F
 from torch.testing import assert_close
 
-from examples.shrink import Block
+from examples.shrink import VOCABULARY, Block, sequences, transformer
 from fthsdp import Trainer, replica_mesh
-from tests.ftruntime.forked_jobs import TIMEOUTS
+from tests.ftruntime.forked_jobs import TIMEOUTS, run_job
 from tests.ftruntime.train import padded_model
 from tests.ftruntime.train import shrink_jobs as jobs
 from tests.ftruntime.train.shrink_jobs import Case
@@ -75,6 +77,39 @@ def other_heads(folder):
     jobs.run(Case("tp=-1", 2, 2, 1, kills={(0, 0): (1, 1)}), folder, script)
     assert jobs.lives(folder, 0) == [(2, [1, 2])]
     assert "starts with all ranks: the gradient of" in (folder / "output").read_text()
+
+
+class Seldom(nn.Module):
+    """Has two parameters that only rows with the first token 0 use. Only one FSDP rank holds ``gain``."""
+
+    def __init__(self):
+        super().__init__()
+        self.body = transformer()
+        self.bias, self.gain = nn.Parameter(torch.linspace(-1, 1, VOCABULARY)), nn.Parameter(torch.ones(1))
+
+    def forward(self, x):
+        logits, is_rare = self.body(x), x[:, :1, None] == 0
+        return logits + is_rare * self.bias * self.gain if is_rare.any() else logits
+
+
+def _trains_seldom(run, folder):
+    with mock.patch.multiple(jobs, transformer=Seldom, distributed=lambda m, mesh: fully_shard(m, mesh=mesh)):
+        run()
+        samples = jobs.samples_by_step(folder)
+        uses = [bool((sequences()[numbers][0][:, 0] == 0).any()) for numbers in samples]
+        assert (True, False) in set(pairwise(uses[2:])), uses
+        assert (difference := jobs.difference(jobs.saved(folder), jobs.plain(samples))) < 1e-5, difference
+
+
+def unused_beside_an_empty_rank(folder):
+    train = partial(jobs.train, Case("dp=-1", 10, 2, 2), folder)
+    _trains_seldom(partial(run_job, train, 2, folder, replicas=2), folder)
+
+
+def unused_while_shrunk(folder):
+    case = Case("dp=-1", 10, 3, 2, kills={(1, 0): (0, 2)}, config={"min_replicas": 2})
+    _trains_seldom(partial(jobs.run, case, folder), folder)
+    assert [ranks for ranks, _ in jobs.lives(folder)] == [3, 2]
 
 
 def padded(folder):

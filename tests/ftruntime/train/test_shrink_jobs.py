@@ -24,3 +24,10 @@ def test_shrunk_replicas_train_the_same_model_or_refuse_to_start(tmp_path):
 def test_a_padded_group_trains_the_same_model_or_falls_back_to_a_divisor(tmp_path, names):
     command = [sys.executable, "-m", "tests.ftruntime.train.shrinking", tmp_path, *names.split()]
     subprocess.run(command, cwd=ROOT, timeout=900, check=True)
+
+
+@pytest.mark.slow
+def test_the_optimizer_skips_unused_parameters_of_shrunk_replicas_and_of_empty_shards(tmp_path):
+    names = ["unused_beside_an_empty_rank", "unused_while_shrunk"]
+    command = [sys.executable, "-m", "tests.ftruntime.train.shrinking", tmp_path, *names]
+    subprocess.run(command, cwd=ROOT, timeout=900, check=True)
