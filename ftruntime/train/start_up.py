@@ -387,6 +387,9 @@ class StartUp:
         elif (run := self._resumed.predecessor) is not None:
             self._seeds = JobSeeds.of(run.config)
         apply_seeds(self._seeds, self._feed, trainee)
+        if isinstance(self._feed, IndexedFeed) and resumed.rules:
+            with final_refusals():
+                self._feed.confirm_changes(self._begins_job)
         config = self._with_data(program, same_data)
         if isinstance(self._feed, IteratedFeed) and self._begins_job and keeps_batch and me.replicas > 1:
             if why := self._feed.slow_takeover():

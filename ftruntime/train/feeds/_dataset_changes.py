@@ -4,6 +4,10 @@ A restart tries a marked epoch without the earlier ones (``_epoch_marks.py``). A
 gives the same numbers and strings in the dataset, and they can be put back if it does not. Neither holds for
 a new object, which may be made from the last one and too large to hash, or for a change in place. That
 shows only in a few entries of each dict, list and array of indices, since a dataset may be of any size.
+
+A process may enter an epoch several times: at its start, in a step that spans two epochs, for a stream that
+lags, and after a rollback. If each entry changed the dataset further, as a shuffle in place does, replicas
+would read different rows at one index. So a new job refuses that (``confirm_repeat``).
 """
 
 from __future__ import annotations
@@ -11,12 +15,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
+from pathlib import PurePath
 from types import ModuleType
 from typing import Any, Final
 
 import numpy as np
+from torch import Tensor, strided
 
-from ftruntime.observe import say
+from ftruntime.protocol.errors import ConfigError
 
 _DEPTH: Final = 2  # of objects within a dataset, as in ``subset.dataset.transform.size``
 _ENTRIES: Final = 16  # that are compared of each dict, list or array
@@ -24,13 +30,12 @@ _PLAIN: Final = (int, float, str, type(None))
 
 
 class DatasetChanges:
-    """Watches ``dataset`` for ``sampler``, as messages name it."""
+    """Watches what a sampler does to ``dataset``."""
 
-    def __init__(self, dataset: Any, sampler: str) -> None:
-        self._dataset, self._sampler = dataset, sampler
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
         self._assigned: set[str] = set()
         self._can_mark = True
-        self._has_warned = False
 
     @contextmanager
     def listing(self, epoch: int) -> Iterator[None]:
@@ -44,12 +49,6 @@ class DatasetChanges:
                 self._can_mark &= not epoch or isinstance(value, _PLAIN)  # every start lists the first epoch
             elif epoch and not _are_same(entries.get(name, []), _entries_of(value)):
                 self._can_mark = False
-                if not self._has_warned and _has_other_rows(value, entries.get(name, [])):
-                    self._has_warned = True
-                    say(
-                        f"{self._sampler} changes {name} of its dataset in place. An epoch may be listed "
-                        "twice, so rows will repeat unless the result depends only on the epoch"
-                    )
 
     def for_mark(self) -> list[str] | None:
         """Describe the attributes that listings have assigned, or return None if no mark can."""
@@ -81,6 +80,43 @@ class DatasetChanges:
             self._assigned, self._can_mark = noted
 
         return undo
+
+
+def glimpse(dataset: Any) -> dict[str, Any]:
+    """Return a few of the numbers and strings in each attribute of ``dataset``, by its dotted name."""
+    return {name: _glimpse_of(value, _DEPTH) for name, value in _attributes_in(dataset).items()}
+
+
+def confirm_repeat(dataset: Any, epoch: int, enter: Callable[[int], object], owner: str) -> None:
+    """Raise ConfigError unless ``dataset``, which is in ``epoch``, is the same after it has entered the one
+    before and then this one again. ``owner`` names what makes the changes."""
+    expected = glimpse(dataset)
+    enter(max(epoch - 1, 0))
+    enter(epoch)
+    for name, found in glimpse(dataset).items():
+        if found != expected.get(name):
+            raise ConfigError(
+                f"{owner} gives the dataset another {name} each time that epoch {epoch} begins, so replicas "
+                "would repeat and skip rows: compute it in set_epoch from the epoch alone, as in "
+                "rows = random.Random(epoch).sample(all_rows, len(all_rows))"
+            )
+
+
+def _glimpse_of(value: Any, depth: int) -> Any:
+    if isinstance(value, (*_PLAIN, np.generic, PurePath)):
+        return repr(value)  # NaN differs from itself
+    if hasattr(type(value), "iloc"):  # a table of pandas
+        value = value.iloc[_spread(value)].to_numpy().tolist()
+    is_tensor = type(value) is Tensor and value.is_cpu and value.layout == strided and not value.is_nested
+    if (is_tensor or type(value) is np.ndarray) and all(value.shape):
+        middle = (size // 2 for size in value.shape[1:])
+        value = value[_spread(value), *middle].tolist() if value.ndim else [value.item()]
+    entries = _entries_of(list(value[_spread(value)]) if isinstance(value, tuple) else value) if depth else []
+    return [_glimpse_of(entry, depth - 1) for entry in entries]
+
+
+def _spread(values: Any) -> slice:
+    return slice(None, None, len(values) // (_ENTRIES + 1) + 1)
 
 
 def _content_of(part: Any) -> Any:
@@ -124,9 +160,9 @@ def _entries_of(value: Any) -> list[Any]:
     if issubclass(type(value), dict):  # a proxy of one would pass isinstance
         entries = list(islice(dict.values(value), _ENTRIES))
     elif type(value) is list:
-        entries = value[:: len(value) // (_ENTRIES + 1) + 1]
+        entries = value[_spread(value)]
     elif type(value) is np.ndarray and value.ndim == 1 and value.dtype.kind in "iu":
-        entries = value[:: len(value) // (_ENTRIES + 1) + 1].tolist()
+        entries = value[_spread(value)].tolist()
     else:
         return []
     return entries + [inner for one in entries for inner in _attributes_in(one, 0).values()]
@@ -137,10 +173,3 @@ def _are_same(before: list[Any], after: list[Any]) -> bool:
         old is new or (isinstance(old, _PLAIN) and isinstance(new, _PLAIN) and old == new)
         for old, new in zip(before, after, strict=True)
     )
-
-
-def _has_other_rows(value: Any, entries: list[Any]) -> bool:
-    """Return whether a long list or array has other entries now, and not only other attributes in them."""
-    own = _ENTRIES // 2  # it has at least so many before their attributes
-    is_long = isinstance(value, list | np.ndarray) and len(value) > _ENTRIES
-    return is_long and not _are_same(entries[:own], _entries_of(value)[:own])

@@ -5,10 +5,11 @@ from __future__ import annotations
 import copy
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +17,7 @@ import numpy as np
 
 from ftruntime.protocol.errors import ConfigError
 
-from ._dataset_changes import DatasetChanges
+from ._dataset_changes import DatasetChanges, confirm_repeat, glimpse
 from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of, with_plain_indices
 from ._progress import Progress
 from ._sampler_shares import AllShares, batches_of, has_length, set_epoch, with_shares
@@ -51,10 +52,14 @@ class _Cursor:
 
 
 class Excerpt(NamedTuple):
-    """The epoch and the item of a few samples of a ``ReplayedOrder``, so that no worker lists the sampler."""
+    """The epoch and the item of a few samples of a ``ReplayedOrder``, so that no worker lists the sampler.
+
+    Only one that changes its dataset while it is listed has a ``listing_seed``, for ``DatasetEpoch``.
+    """
 
     located: dict[int, tuple[int, Any]]
     of_batches: bool
+    listing_seed: int | None = None
 
     def locate(self, number: int) -> tuple[int, Any]:
         return self.located.get(number, (0, None))
@@ -71,11 +76,17 @@ class DatasetEpoch:
     def _sampler(self) -> Any:
         return copy.deepcopy(self._unused, {id(self._dataset): self._dataset})
 
-    def enter(self, epoch: int) -> None:
+    def enter(self, epoch: int, listing_seed: int | None) -> None:
         if epoch != self.number:
-            self.number = epoch
-            with suppress(Exception), seeded(epoch):  # it may raise anything if it misses an epoch
-                set_epoch(self._sampler, epoch)
+            self.begin(epoch, listing_seed)
+
+    def begin(self, epoch: int, listing_seed: int | None) -> None:
+        self.number = epoch
+        with suppress(Exception), seeded(epoch):  # it may raise anything if it misses an epoch
+            set_epoch(self._sampler, epoch)
+            if listing_seed is not None:
+                with seeded(listing_seed, epoch):
+                    deque(self._sampler, maxlen=0)
 
 
 class ReplayedOrder:
@@ -93,10 +104,14 @@ class ReplayedOrder:
     epoch_s:      the time that it took to list that epoch
     needed_from:  the epochs from this sample on stay in memory, since streams that lag are still in them
     near:         a sample at most so far ahead is reached without a look at the marks
+    listing_seed: see ``Excerpt``
     """
 
     marks: EpochMarks | None = None
     needed_from: float = math.inf
+    listing_seed: int | None = None
+    _confirms_changes = False
+    _refused_change = ""  # kept, since a look ahead ignores errors, and has changed the dataset by then
 
     def __init__(
         self, sampler: Any, dataset: Any, seed: int, of_batches: bool, whole: WholeBatches | None = None
@@ -108,7 +123,7 @@ class ReplayedOrder:
         self.of_batches = of_batches
         self.whole = whole
         self._layout: WholeBatches | None = None
-        self._changes = DatasetChanges(dataset, self._kind)
+        self._changes = DatasetChanges(dataset)
         if not has_length(own):
             raise self._refusal("has no length")
         self._unused = self._copy(sampler)  # the script may go on to call its own sampler's set_epoch
@@ -132,6 +147,20 @@ class ReplayedOrder:
         """List the first epoch again, and raise ConfigError if its order differs."""
         if fingerprint(self._next(_Cursor(self._copy(self._unused))).places) != self._first:
             raise self._refusal("gives another order each time, although the global generators are seeded")
+
+    def confirm_changes(self, tried_epochs: int) -> None:
+        """From now on, raise ConfigError for a change of the dataset that cannot be repeated. List the first
+        ``tried_epochs`` at once, so that a job is refused before it trains."""
+        self._confirms_changes = True
+        if tried_epochs:
+            undo, sampler = self._changes.undoing(), self._copy(self._unused)
+            with suppress(Exception):  # the script may stop before the epoch in which its sampler raises
+                for epoch in range(tried_epochs):
+                    self._listing(_Cursor(sampler, epoch))
+            if self._refused_change:
+                raise ConfigError(self._refused_change)
+            undo()
+            self.dataset_epoch.enter(0, self.listing_seed)
 
     def set_layout(self, layout: WholeBatches | None) -> None:
         if layout == self._layout:
@@ -242,7 +271,9 @@ class ReplayedOrder:
         return epoch.number, epoch.places[number - epoch.start]
 
     def excerpt(self, numbers: Iterable[int]) -> Excerpt:
-        return Excerpt({number: self.locate(number) for number in numbers}, self.of_batches)
+        return Excerpt(
+            {number: self.locate(number) for number in numbers}, self.of_batches, self.listing_seed
+        )
 
     def seek(self, first: int, last: int) -> Iterator[None]:
         """List the epochs of the job's samples ``first`` to ``last``, and yield after each on the way."""
@@ -322,14 +353,35 @@ class ReplayedOrder:
 
     def _listing(self, cursor: _Cursor) -> list[Any]:
         """Return what the sampler yields in the cursor's epoch, or of ``AllShares`` its microbatches."""
+        if self._refused_change:
+            raise ConfigError(self._refused_change)
         sampler = cursor.sampler
         self.dataset_epoch.number = cursor.epoch
+        before = self._confirms_changes and glimpse(self._dataset)
         with self._changes.listing(cursor.epoch):
             set_epoch(sampler, cursor.epoch)
+            told = self._confirms_changes and glimpse(self._dataset)
             with seeded(self.seed, cursor.epoch):
                 if isinstance(sampler, AllShares):
-                    return sampler.microbatches()
-                return [list(map(int, item)) if self.of_batches else item for item in sampler]
+                    listing = sampler.microbatches()
+                else:
+                    listing = [list(map(int, item)) if self.of_batches else item for item in sampler]
+        if self._confirms_changes:
+            self._confirm(cursor.epoch, before, told)
+        return listing
+
+    def _confirm(self, epoch: int, before: object, told: object) -> None:
+        """Judge the listing of ``epoch``, by glimpses of the dataset ``before`` and after ``set_epoch``."""
+        if glimpse(self._dataset) != told:
+            self.listing_seed = self.seed
+        elif told == before:
+            return
+        begin = partial(self.dataset_epoch.begin, listing_seed=self.listing_seed)
+        try:
+            confirm_repeat(self._dataset, epoch, begin, self._kind)
+        except ConfigError as error:
+            self._refused_change = str(error)
+            raise
 
     def _advance(self, cursor: _Cursor, listing: list[Any]) -> _Epoch:
         """Move ``cursor`` past the epoch that has ``listing``, and return that epoch."""

@@ -24,6 +24,7 @@ from ftruntime.protocol.ledger import Ledger, SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
+from ._dataset_changes import DatasetChanges, confirm_repeat
 from ._epoch_marks import EpochMarks
 from ._pass_order import PassOrder
 from ._sampler_shares import REMEDY, confirmed
@@ -54,6 +55,7 @@ _PROBES = 8
 _AUDITED = 1024  # items of a dataset that an audit reads
 _BATCH_ATTEMPTS = 4
 _QUICK_COUNT_S = 1.0
+_TRIED_EPOCHS = 2  # of a new job, since the first may leave the dataset as it is
 _SAMPLED = 64  # items of a dataset that identify it
 _GOLDEN = (5**0.5 - 1) / 2  # its first multiples are spread evenly, however few are taken
 _NEAR_STEPS = 4  # by which a replica's place in a custom sampler may move, on top of an epoch, without a seek
@@ -125,6 +127,21 @@ class IndexedFeed(Feed):
             self._order.check_repeats()
         else:
             self._find_end()
+
+    def confirm_changes(self, begins_job: bool) -> None:
+        """Raise ConfigError, now or in a later epoch, if ``set_epoch`` or a listing changes the dataset in a
+        way that another process could not repeat. Call it after ``set_seeds``."""
+        tried_epochs = min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) if begins_job else 0
+        if isinstance(self._order, ReplayedOrder):
+            self._order.confirm_changes(tried_epochs)
+        dataset: Any = self._loader.dataset
+        if tried_epochs and hasattr(dataset, "set_epoch"):
+            undo = DatasetChanges(dataset).undoing()
+            for epoch in range(tried_epochs):
+                dataset.set_epoch(epoch)
+                confirm_repeat(dataset, epoch, dataset.set_epoch, f"{type(dataset).__name__}.set_epoch")
+            dataset.set_epoch(0)  # for what ``undo`` does not see
+            undo()
 
     def confirm_shares(self) -> None:
         """Take the sampler as it is, unless the ranks confirm its shares. All ranks call it together."""
@@ -572,7 +589,9 @@ class IndexedFeed(Feed):
 
     def _request(self, numbers: Numbers) -> _Request:
         order = self._order
-        if not (self._changes or isinstance(order, ReplayedOrder)):
+        if isinstance(order, ReplayedOrder):
+            return _Request(numbers, order.excerpt(numbers), self._changes)
+        if not self._changes:
             return _Request(numbers)
         located = {number: order.locate(number) for number in numbers}
         return _Request(numbers, Excerpt(located, order.of_batches), self._changes)
@@ -739,8 +758,9 @@ class _Reader(Dataset[Any]):
 
     def _read(self, numbers: Numbers, order: Order | ReplayedOrder | Excerpt) -> Iterator[Any]:
         for epoch, located in groupby(map(order.locate, numbers), key=lambda pair: pair[0]):
-            if self.dataset_epoch is not None and order is not self._order:  # any epoch serves a filler
-                self.dataset_epoch.enter(epoch)
+            # Any epoch serves a filler.
+            if self.dataset_epoch is not None and order is not self._order and isinstance(order, Excerpt):
+                self.dataset_epoch.enter(epoch, order.listing_seed)
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
                 self._dataset.set_epoch(epoch)
             self._epoch = epoch

@@ -370,14 +370,13 @@ class Edits(ByEpoch):
     ],
 )
 @pytest.mark.parametrize("epochs", [None, 12], ids=["endless", "counted"])
-def test_a_restart_repeats_each_change_of_the_dataset_once(edit, epochs, tmp_path, capsys):
+def test_a_restart_repeats_each_change_of_the_dataset_once(edit, epochs, tmp_path):
     def make():
         return DataLoader(data := Edited(), 10, sampler=Edits(data, edit))
 
     restart_and_step(job := FedJob(make, 1, 1, 10, tmp_path, epochs=epochs).run(26))
     rows, plain = job.run(9).values(), make()
     assert rows == [row for epoch in range(9) for row in plain.sampler.set_epoch(epoch) or chain(*plain)]
-    assert ("in place" in capsys.readouterr().err) == ("shuffle" in edit)
 
 
 @pytest.mark.parametrize("indices", [np.arange(600), torch.arange(600)], ids=["numpy", "torch"])
