@@ -1,14 +1,18 @@
 """Weights each microbatch's loss so that updates match those of an unmodified (stock) transformers Trainer.
 
 In a stock run a process adds up the losses of its microbatches, and processes are averaged. The loss function
-receives the number of labels in the whole step. A replica cannot know that number, so it extrapolates from
-the current microbatch, and the job's weighted mean corrects the error:
+receives the number of labels in the whole step. For most losses a replica extrapolates that number from the
+current microbatch, and the job's weighted mean corrects the error:
 
-    the loss                             microbatch's weight  update, compared with stock
-    -----------------------------------  -------------------  ----------------------------------------------
-    does not get or use the number       1                    equal
-    is a sum divided by the number       its label count      equal
-    has terms of both kinds              its label count      equal if microbatches have equally many labels
+    the loss                          the number that it gets  microbatch's weight
+    --------------------------------  -----------------------  -------------------
+    does not get or use the number    any                      1
+    is a sum divided by the number    extrapolated             its label count
+    has terms of both kinds           the true one             1
+
+No one weight corrects both kinds of terms, such as Mixtral's cross-entropy and its balancing loss. So for the
+true number each replica reads the whole step's batch. With a stream only a single replica can, and several
+treat the loss as in the second row (``SteadyCount``).
 """
 
 from __future__ import annotations
@@ -24,6 +28,8 @@ from unittest.mock import patch
 import torch
 
 from ftruntime.train import ConfigError, Step, job_size
+
+from ._auxiliary_loss import SteadyCount
 
 COUNTLESS: Final = 2**50  # so many labels that a sum vanishes when it is divided by them
 NOISE: Final = 0.01  # two passes of one loss differ by less than this share
@@ -60,6 +66,8 @@ class Losses:
         self._processes = job_size().data_ranks
         self._kind = Kind.UNKNOWN
         self._counts = True  # whether the trainer has counted the labels of the last microbatch
+        self._step_labels: Any = None  # of all replicas, if the loss needs their true number
+        self._steady = SteadyCount("labels", "a dataset with a length")
 
     @contextmanager
     def as_whole_job(self) -> Iterator[None]:
@@ -88,11 +96,6 @@ class Losses:
 
     def _announce_kind(self) -> None:
         args = self._trainer.args
-        if self._kind == Kind.MIXED and self._processes * args.gradient_accumulation_steps > 1:
-            self._announce(
-                "a part of the loss, such as that of router_aux_loss_coef, is not divided by the number of "
-                "labels; it has its stock weight only where microbatches have equally many labels"
-            )
         if self._kind != Kind.UNKNOWN and args.average_tokens_across_devices and job_size().replicas > 1:
             stock = "multiplies this kind of loss by the number of all"
             if self._kind == Kind.DIVIDES:
@@ -112,21 +115,36 @@ class Losses:
     def foresee(self, step: Step) -> None:
         """Count the labels of all microbatches first, as the stock loop does. The ranks then need not wait
         for each other, whatever hooks and kernels the model has. An override may do more than count."""
+        self._step_labels = self._count_all(step) if self._kind == Kind.MIXED else None
         counters = (
             getattr(self._trainer, name, None) for name in ("get_batch_samples", "_get_num_items_in_batch")
         )
         if all(getattr(counter, "__module__", "") == "transformers.trainer" for counter in counters):
             step._foresee(lambda inputs: float(self._weight(self._counted(inputs, torch.device("cpu"))[1])))
 
+    def _count_all(self, step: Step) -> Any:
+        """Return the number of labels that the stock loop gives the loss, or None if it is unknown."""
+        trainer = self._trainer
+        if (microbatches := step._of_all_replicas()) is None:
+            return None
+        counts = (self._counted(inputs, torch.device("cpu"))[1] for inputs in microbatches)
+        own = torch.tensor([float(sum(count for count in counts if count is not None))], device="cpu")
+        labels = trainer.accelerator.gather(own.to(trainer.args.device)).sum().clamp(min=1)
+        return labels if trainer.args.average_tokens_across_devices else labels / self._processes
+
     def _weight(self, labels: Any) -> Any:
-        return 1 if labels is None or self._kind == Kind.IGNORES else labels
+        return 1 if labels is None or self._kind == Kind.IGNORES or self._step_labels is not None else labels
 
     def train(self, step: Step, inputs: Any, rounds: int) -> None:
         """Run forward and backward on one microbatch. ``rounds`` is the number of microbatches that each
         process would accumulate in this step without fthsdp."""
         inputs, labels = self._counted(inputs)
         weight = self._weight(labels)
-        if labels is not None:
+        if labels is not None and self._step_labels is not None:
+            labels = self._step_labels
+        elif labels is not None:
+            if self._kind == Kind.MIXED and step.batch_samples:
+                self._steady.check(step, float(labels))
             processes = self._processes if self._trainer.args.average_tokens_across_devices else 1
             # At least 1, without reading a GPU's tensor. A microbatch without labels has the weight 0.
             labels = (labels + (labels == 0)) * rounds * processes

@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Iterator
 from datetime import timedelta
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 import torch
@@ -19,6 +19,7 @@ from torchtitan.trainer import Trainer as TitanTrainer
 from ftruntime.train import ConfigError, Sharded, Step, Trainer, Update, final_refusals, job_size
 
 from . import titan_common as common
+from ._auxiliary_loss import SteadyCount
 from ._tracker_errors import TrackerErrors
 from .options import with_options
 from .versions import check_method, needs
@@ -66,6 +67,8 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         )
         self._balancing = _modules_with(_EXPERT_COUNTS, engine)
         self._clipping = _modules_with(_MAX_LOGITS, engine)
+        self._has_auxiliary_loss = bool(_modules_with("instance_acc", engine))
+        self._steady = SteadyCount("labels for each routed token", "data that masks no labels")
         own = {
             # Each shard begins again by itself, as torchtitan's endless loaders do.
             "data": Sharded(self._loader, batch_size=1, wait=False),
@@ -132,6 +135,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         began_s = time.perf_counter()
         for module in self._clipping:  # no update follows a warm-up or a failed attempt
             getattr(module, _MAX_LOGITS).clear()
+        routed_per_label = self._routed_per_label(step)
         for index, group in enumerate(step):
             if index % self._accumulation == 0:  # later microbatches are those of an absent replica
                 for module in self._balancing:
@@ -142,15 +146,29 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             )
             tokens = sum(microbatch.loss_token_counts for microbatch in group)
             routed = sum(microbatch.routing_token_counts for microbatch in group)
-            # An auxiliary loss is a mean over the routed tokens, and gets the same weight as the loss.
+            if routed_per_label is None and self._has_auxiliary_loss and routed.any():
+                self._steady.check(step, float(tokens / routed))
+            # An auxiliary loss is a mean over the step's routed tokens, and the update divides by its labels.
+            divisor = routed / tokens.clamp(min=1) if routed_per_label is None else routed_per_label
             loss, _ = engine.forward_backward(
                 microbatch_groups=[group],
                 global_loss_token_counts=torch.ones_like(tokens),
-                global_routing_token_counts=routed / tokens.clamp(min=1),
+                global_routing_token_counts=divisor,
             )
             weight = tokens / engine.parallelism_context.cp  # weights add up along cp
             step.record(loss if engine.pp_has_last_stage else 0.0, weight=weight)
             began_s = time.perf_counter()
+
+    def _routed_per_label(self, step: Step) -> torch.Tensor | None:
+        """Return the step's routed tokens over its labels, or None if it has samples of other replicas."""
+        if (groups := step._of_all_replicas()) is None:
+            return None
+        counts = torch.zeros(2, dtype=torch.int64, device="cpu")
+        for microbatch in chain.from_iterable(groups):
+            counts += torch.stack([microbatch.routing_token_counts[0], microbatch.loss_token_counts])
+        counts = counts.to(self.engine.device)
+        torch.distributed.all_reduce(counts)  # ranks that share their samples add to both counts alike
+        return counts[:1].clamp(min=1) / counts[1].clamp(min=1)
 
     def _after_update(self, update: Update) -> None:
         if self.engine.optim.ema is not None:

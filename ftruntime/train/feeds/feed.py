@@ -188,6 +188,11 @@ class Feed(ABC):
         """Return this rank's batches for samples that another replica trains."""
         return self.batches(ranges, None)
 
+    def whole_step(self, ranges: Sequence[SampleRange]) -> list[Batch] | None:
+        """Return this rank's part of all replicas' batches, in the step of a constant batch that has
+        ``ranges``. It is None if they cannot be read at will."""
+        return None
+
     def probe(self) -> dict[str, str]:
         """Return hashes of some samples for audits, by names that mean the same samples in every process.
         Samples that cannot be read are left out."""

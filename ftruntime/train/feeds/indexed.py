@@ -566,6 +566,18 @@ class IndexedFeed(Feed):
         because that replica reports them."""
         return self._fetched(ranges, None, lambda damages: None)
 
+    def whole_step(self, ranges: Sequence[SampleRange]) -> list[Batch] | None:
+        """The samples follow from ``ranges`` and not from a plan, which the test of a new replica lacks."""
+        assert self._prefetcher is not None, "the feed is not open"
+        if self._ramp is not None or self.repeats > 1:
+            return None
+        first = self._striping.number(ranges[0].stream, ranges[0].start)
+        first -= first % self._global_batch
+        end = min(first + self._global_batch, self._total or first + self._global_batch)
+        starts = range(first + self._share.part * self.batch, end, self._share.ranks * self.batch)
+        requests = [self._request(tuple(range(at, min(at + self.batch, end)))) for at in starts]
+        return [batch for batch, _ in self._prefetcher.get(requests, iter(())) if batch is not None]
+
     def _fetched(
         self, ranges: Sequence[SampleRange], plan: Plan | None, skip: Callable[[list[Damage]], None]
     ) -> list[Batch]:

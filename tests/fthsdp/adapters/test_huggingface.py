@@ -201,26 +201,6 @@ def test_a_customised_trainer_trains_as_the_stock_one(tmp_path, kind, given):
     assert_equal_weights(tolerant.model, stock.model)
 
 
-def test_a_balancing_loss_has_its_stock_weight_and_the_limit_is_announced(tmp_path, capsys):
-    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_key_value_heads": 2}
-    config = transformers.MixtralConfig(
-        vocab_size=32, num_attention_heads=2, output_router_logits=True, router_aux_loss_coef=1.0, **sizes
-    )
-    model = transformers.MixtralForCausalLM(config)
-    given = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0, "save_strategy": "no", "max_steps": 1}
-    stock, tolerant = (
-        trainer_of(kind, tmp_path, copy.deepcopy(model), **given)
-        for kind in (transformers.Trainer, TolerantTrainer)
-    )
-    for trainer in (stock, tolerant):
-        trainer.train_dataset = [
-            {"input_ids": row["input_ids"], "labels": row["input_ids"]} for row in rows()
-        ]
-        trainer.train()
-    assert_equal_weights(tolerant.model, stock.model)
-    assert capsys.readouterr().err.count("router_aux_loss_coef") == 1
-
-
 def test_the_evaluation_of_one_replica_is_announced_for_an_ordinary_loss(tmp_path, monkeypatch, capsys):
     size = SimpleNamespace(replicas=2, data_ranks=2)
     monkeypatch.setattr("fthsdp.adapters.huggingface_loss.job_size", lambda: size)
