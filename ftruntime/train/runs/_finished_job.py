@@ -20,7 +20,7 @@ from ftruntime.checkpoints.job_note import UNSTEADY
 from ftruntime.checkpoints.jobs import renew_note
 from ftruntime.checkpoints.runs import Run, run_of
 from ftruntime.observe import say, say_error
-from ftruntime.protocol.config import JobConfig
+from ftruntime.protocol.config import JobConfig, setting_of
 from ftruntime.protocol.description import LAYOUT, Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import exhausted
@@ -72,7 +72,7 @@ def rate_changes(earlier: Run, own: Run, schedulers: Collection[str] = ()) -> li
 
 def differences(earlier: Run, own: Run) -> list[str]:
     """Return a phrase for everything by which ``own`` might have trained another model."""
-    changes = [one for one in _changes(earlier, own) if one.kind >= Scope.UPDATE]
+    changes = [c for c in _changes(earlier, own) if c.kind >= Scope.UPDATE and not setting_of(c.name).follows]
     found = [f"this start changes {listed(changes)}"] if changes else []
     if (ours := own.program) is None or (theirs := earlier.program) is None:
         return found
