@@ -5,10 +5,10 @@ receives the number of labels in the whole step. For most losses a replica extra
 current microbatch, and the job's weighted mean corrects the error:
 
     the loss                          the number that it gets  microbatch's weight
-    --------------------------------  -----------------------  -------------------
+    --------------------------------  -----------------------  ---------------------
     does not get or use the number    any                      1
     is a sum divided by the number    extrapolated             its label count
-    has terms of both kinds           the true one             1
+    has terms of both kinds           the true one             the step's mean count
 
 No one weight corrects both kinds of terms, such as Mixtral's cross-entropy and its balancing loss. So for the
 true number each replica reads the whole step's batch. With a stream only a single replica can, and several
@@ -66,7 +66,8 @@ class Losses:
         self._processes = job_size().data_ranks
         self._kind = Kind.UNKNOWN
         self._counts = True  # whether the trainer has counted the labels of the last microbatch
-        self._step_labels: Any = None  # of all replicas, if the loss needs their true number
+        self._step_labels: float | None = None  # of all replicas, if the loss needs their true number
+        self._rounds = 1
         self._steady = SteadyCount("labels", "a dataset with a length")
 
     @contextmanager
@@ -112,9 +113,13 @@ class Losses:
         self._run(copy.copy(inputs), told, 1, lambda loss: losses.append(loss.detach()))
         return float(sum(losses))
 
-    def foresee(self, step: Step) -> None:
+    def foresee(self, step: Step, rounds: int) -> None:
         """Count the labels of all microbatches first, as the stock loop does. The ranks then need not wait
-        for each other, whatever hooks and kernels the model has. An override may do more than count."""
+        for each other, whatever hooks and kernels the model has. An override may do more than count.
+
+        ``rounds`` is the number of microbatches that each process would accumulate without fthsdp.
+        """
+        self._rounds = rounds
         self._step_labels = self._count_all(step) if self._kind == Kind.MIXED else None
         counters = (
             getattr(self._trainer, name, None) for name in ("get_batch_samples", "_get_num_items_in_batch")
@@ -122,28 +127,31 @@ class Losses:
         if all(getattr(counter, "__module__", "") == "transformers.trainer" for counter in counters):
             step._foresee(lambda inputs: float(self._weight(self._counted(inputs, torch.device("cpu"))[1])))
 
-    def _count_all(self, step: Step) -> Any:
-        """Return the number of labels that the stock loop gives the loss, or None if it is unknown."""
+    def _count_all(self, step: Step) -> float | None:
+        """Return the number of labels in the microbatches of all replicas, or None if it is unknown."""
         trainer = self._trainer
         if (microbatches := step._of_all_replicas()) is None:
             return None
         counts = (self._counted(inputs, torch.device("cpu"))[1] for inputs in microbatches)
         own = torch.tensor([float(sum(count for count in counts if count is not None))], device="cpu")
-        labels = trainer.accelerator.gather(own.to(trainer.args.device)).sum().clamp(min=1)
-        return labels if trainer.args.average_tokens_across_devices else labels / self._processes
+        return float(trainer.accelerator.gather(own.to(trainer.args.device)).sum())
 
     def _weight(self, labels: Any) -> Any:
-        return 1 if labels is None or self._kind == Kind.IGNORES or self._step_labels is not None else labels
+        if labels is None or self._kind == Kind.IGNORES:
+            return 1
+        if (total := self._step_labels) is None:
+            return labels
+        # After skipped samples or a change of size, the counted batch may be one next to the step's own.
+        return torch.where(labels <= total, total / (self._rounds * self._processes), labels)
 
-    def train(self, step: Step, inputs: Any, rounds: int) -> None:
-        """Run forward and backward on one microbatch. ``rounds`` is the number of microbatches that each
-        process would accumulate in this step without fthsdp."""
+    def train(self, step: Step, inputs: Any) -> None:
+        """Run forward and backward on one microbatch."""
         inputs, labels = self._counted(inputs)
-        weight = self._weight(labels)
-        if labels is not None and self._step_labels is not None:
-            labels = self._step_labels
-        elif labels is not None:
-            if self._kind == Kind.MIXED and step.batch_samples:
+        weight, rounds = self._weight(labels), self._rounds
+        if labels is not None:
+            if self._step_labels is not None:
+                labels = weight
+            elif self._kind == Kind.MIXED and step.batch_samples:
                 self._steady.check(step, float(labels))
             processes = self._processes if self._trainer.args.average_tokens_across_devices else 1
             # At least 1, without reading a GPU's tensor. A microbatch without labels has the weight 0.
