@@ -104,8 +104,8 @@ def confirm_repeat(dataset: Any, epoch: int, enter: Callable[[int], object], own
 
 def _glimpse_of(value: Any, depth: int) -> Any:
     if isinstance(value, (*_PLAIN, np.generic, PurePath)):
-        return repr(value)  # NaN differs from itself
-    if hasattr(type(value), "iloc"):  # a table of pandas
+        return value if isinstance(value, str) else repr(value)  # NaN differs from itself
+    if type(value).__module__.startswith("pandas") and hasattr(value, "iloc"):
         value = value.iloc[_spread(value)].to_numpy().tolist()
     is_tensor = type(value) is Tensor and value.is_cpu and value.layout == strided and not value.is_nested
     if (is_tensor or type(value) is np.ndarray) and all(value.shape):

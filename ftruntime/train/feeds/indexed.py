@@ -137,10 +137,12 @@ class IndexedFeed(Feed):
         dataset: Any = self._loader.dataset
         if tried_epochs and hasattr(dataset, "set_epoch"):
             undo = DatasetChanges(dataset).undoing()
-            for epoch in range(tried_epochs):
-                dataset.set_epoch(epoch)
-                confirm_repeat(dataset, epoch, dataset.set_epoch, f"{type(dataset).__name__}.set_epoch")
-            dataset.set_epoch(0)  # for what ``undo`` does not see
+            with seeded():
+                with suppress(LookupError, OSError):  # the script may stop before an epoch that has no data
+                    for epoch in range(tried_epochs):
+                        dataset.set_epoch(epoch)
+                        confirm_repeat(dataset, epoch, dataset.set_epoch, "the dataset's set_epoch")
+                dataset.set_epoch(0)  # for what ``undo`` does not see
             undo()
 
     def confirm_shares(self) -> None:
