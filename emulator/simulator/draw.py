@@ -203,7 +203,7 @@ def _with_replaced_launcher(r: Random, history: History) -> History:
     *earlier, last = (replace(one, way="nodes", experiment=0, is_trial=False) for one in history.launches)
     first_step = earlier[-1].until if earlier else 0
     onset = _onset(r, history, range(first_step, min(last.until, first_step + 6)), follows=False)
-    frozen = {"replica": 0, "duration": spread(r, 25, 300)}
+    frozen: dict[str, Any] = {"replica": 0, "duration": spread(r, 25, 300)}
     kind, fields = r.choice((("launcher_killed", {}), ("launcher_down", frozen)))
     others = [one for one in last.faults if not isinstance(one.fault, StoreEmpty)][: r.randrange(3)]
     # With a spare, the successor can train although the old launcher keeps its nodes.
