@@ -28,8 +28,8 @@ from ftruntime.protocol.ids import MemberId
 
 from ..gpu.machine import Machine, host_view
 
-OWN_ARGUMENT = 5  # of ``kernels.reduce_bucket``
-KEPT_ARGUMENT = 6
+OWN_ARGUMENT = 4  # of ``kernels.reduce_bucket``
+KEPT_ARGUMENT = 5
 
 
 def import_transport() -> None:

@@ -91,7 +91,6 @@ class Communicator:
         quiet: float = 0.02,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        assert loop is None or not engine.checked, "only the Python loop checks and repeats chunks"
         self.engine = engine
         self.wire = wire
         self.loop = loop

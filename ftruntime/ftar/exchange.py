@@ -61,7 +61,7 @@ class Exchange(abc.ABC):
 
     ready:    the number of buckets that have been handed to the engine, in order
     cut:      the connection to the right neighbour broke: bytes that it carried may still arrive
-    ignored:  counts of discarded messages: "damaged", "repeated" or "stale"
+    ignored:  counts of discarded messages: "repeated" or "stale"
     """
 
     def __init__(self, engine: Engine, wire: Wire, spec: RoundSpec, now: float) -> None:

@@ -8,9 +8,6 @@ The protocol's effects are carried out in their order, but no sooner than the ke
     Ack                        the kernel has consumed the chunk, so its slot may be overwritten
     Join                       the slots are free: no kernel reads them, their writer sent Quiet (!)
     anything else              nothing
-
-Checksums are verified before a chunk reaches the protocol, so damaged data is never summed. Damage is a
-transient link failure: the neighbour is asked to resend from that chunk on.
 """
 
 from __future__ import annotations
@@ -41,7 +38,6 @@ class PythonExchange(Exchange):
         geometry = spec.geometry
         table = layout(spec.geometry, self._index)
         self._sizes = [(s.end - s.start) // engine.item * engine.wire_item(s.bucket) for s in table.sent]
-        self._incoming = [spot.end - spot.start for spot in table.received]
         self._given = [0] * geometry.slots  # the operation that filled each send slot
         self._taken = -1  # the operation that consumed the last chunk
         self._acks: deque[tuple[int, m.Ack]] = deque()
@@ -49,8 +45,6 @@ class PythonExchange(Exchange):
         self._writes: deque[tuple[int, int, bool]] = deque()  # (operation, chunk, push)
         self._busy: dict[int, int] = {}  # slot -> the write that is under way from it
         self._slot_of: dict[int, tuple[int, int]] = {}  # write -> (slot, chunk)
-        self._unchecked: deque[tuple[m.Chunk, int]] = deque()
-        self._resuming = False  # a resend was requested: chunks that arrive before it are stale
         self.held: dict[int, int] = {}
 
     # -- this rank ---------------------------------------------------------------------------
@@ -97,9 +91,8 @@ class PythonExchange(Exchange):
         operations are done."""
         for bucket in range(self.ring.ready, self.ready):
             self._step(self.ring.bucket_ready, now, bucket)
-        moved = self._poll_checksums(now)
         self._engine.publish(self._is_free)
-        moved |= self._release_acks()
+        moved = self._release_acks()
         moved |= self._release_writes()
         self._watch(now)
         return moved
@@ -130,8 +123,6 @@ class PythonExchange(Exchange):
             self.ignored["stale"] += not isinstance(word, Quiet)
         elif isinstance(word, m.Chunk) and self._engine.flush and (status := self._engine.flush()):
             self.failure = flush_failed(status)
-        elif isinstance(word, m.Chunk) and word.data is not None:
-            self._check(peer, word, now)
         else:
             self._handle(peer, word, now)
 
@@ -163,7 +154,7 @@ class PythonExchange(Exchange):
     def _failed(self, peer: MemberId, status: str, now: float) -> None:
         kind = error_class(status)
         if kind is ErrorClass.TRANSIENT:
-            self._transient(peer, status, now)
+            self._step(self.ring.transient, now, peer.replica, status)
         elif kind is ErrorClass.PEER_LOST:
             self._lost(peer, status, now)
         else:
@@ -172,39 +163,6 @@ class PythonExchange(Exchange):
     def _gone(self, event: Gone, now: float) -> None:
         if event.peer in (self.left, self.right):
             self._lost(event.peer, event.status, now)
-
-    def _transient(self, peer: MemberId, status: str, now: float) -> None:
-        self._step(self.ring.transient, now, peer.replica, status)
-
-    # -- received chunks -----------------------------------------------------------------------
-
-    def _check(self, peer: MemberId, chunk: m.Chunk, now: float) -> None:
-        """Start verifying the checksum of ``chunk`` if it is the next one expected. The data of any other
-        chunk is never used."""
-        due = self.ring.received + len(self._unchecked)
-        if not self.ring.is_left(peer.replica, chunk.round, chunk.incarnation):
-            self.ignored["stale"] += 1
-            return
-        if chunk.seq == due < self.ring.total and not self.ring.sealed:
-            self._resuming = False
-            slot = chunk.seq % self._geometry.slots
-            self._unchecked.append((chunk, self._engine.check(slot, self._incoming[chunk.seq])))
-        elif not self._unchecked and not self._resuming:
-            self._handle(peer, chunk, now)
-
-    def _poll_checksums(self, now: float) -> bool:
-        moved = False
-        while self._unchecked and self._engine.is_checked(self._unchecked[0][1]):
-            chunk, number = self._unchecked.popleft()
-            moved = True
-            if self._engine.checked_sum(number) == chunk.data:
-                self._step(self.ring.handle, now, self.left.replica, chunk)
-            else:
-                self.ignored["damaged"] += 1
-                self._unchecked.clear()
-                self._resuming = True
-                self._transient(self.left, f"chunk {chunk.seq} of round {self.round} arrived damaged", now)
-        return moved
 
     # -- effects -------------------------------------------------------------------------------
 
@@ -272,15 +230,14 @@ class PythonExchange(Exchange):
             if self._given[slot] == made_by:
                 if slot in self._busy:
                     return moved
-                self._write(slot, give, push, made_by)
+                self._write(slot, give, push)
                 moved = True
             # else: a resend of a chunk that has been acknowledged since, and whose slot is reused
             self._writes.popleft()
         return moved
 
-    def _write(self, slot: int, give: int, push: bool, made_by: int) -> None:
-        data = self._engine.checksum(made_by) if self._engine.checked else None
-        chunk = m.Chunk(self.round, self.me.incarnation, give, push, data)
+    def _write(self, slot: int, give: int, push: bool) -> None:
+        chunk = m.Chunk(self.round, self.me.incarnation, give, push)
         write = self._wire.write(self.right, slot, self._sizes[give], chunk)
         self._busy[slot] = write
         self._slot_of[write] = (slot, give)

@@ -140,11 +140,11 @@ UNSUPPORTED(cuStreamAddCallback)
 // The words of ftruntime/ftar/device/flags.py. The test passes them to the compiler.
 enum { IDLE = DEADLINE + 1, OVER };
 enum { RECEIVED, OWN, SENT, KEPT, ELEMENTS };
-enum { ARGUMENTS = 10, FLOATS_IN_UNIT = UNIT / sizeof(float), QUEUE_LENGTH = 64 };
+enum { ARGUMENTS = 9, FLOATS_IN_UNIT = UNIT / sizeof(float), QUEUE_LENGTH = 64 };
 
 // The arguments of reduce_bucket, and the number of the launch.
 typedef struct {
-  volatile long *queue, *flags, *checksums;
+  volatile long *queue, *flags;
   float *received, *sent, *own, *kept;
   long first, end, epoch;
   long number, blocks;

@@ -28,7 +28,7 @@ from ftruntime.ftar.device.flags import BLOCKS
 WARPS: Final = 16  # 512 threads, as the paper's kernel has
 POINTER: Final = {"float32": "*fp32", "bfloat16": "*bf16", "float16": "*fp16"}
 VARIANTS: Final = (*DTYPES, "float32/bfloat16")  # gradients/wire
-WORDS: Final = ("queue", "flags", "sums")
+WORDS: Final = ("queue", "flags")
 TENSORS: Final = ("received", "sent", "own", "kept")
 
 
@@ -50,7 +50,7 @@ def build(dtype: str, arch: int, blocks: int = BLOCKS, queue: int = 64) -> Built
     ``VARIANTS``."""
     gradients = dtype.split("/")[0]
     wire = dtype.split("/")[-1]
-    constants = kernel_constants(gradients, wire, queue, blocks, 32 * WARPS, TILE_BYTES)
+    constants = kernel_constants(gradients, queue, blocks, 32 * WARPS, TILE_BYTES)
     signature = {name: "*i64" for name in WORDS}
     signature |= zip(TENSORS, (POINTER[name] for name in (wire, wire, gradients, gradients)), strict=True)
     signature |= {name: "i64" for name in kernels.COUNTERS} | {"block0": "i32"}

@@ -21,7 +21,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import torch
-import triton.language as tl
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import Geometry
@@ -35,9 +34,9 @@ from .stream import Stream, synchronize_stream
 from .sum_buffers import allocate
 
 DTYPES: Final = {
-    "float32": (torch.float32, 4, tl.uint32),
-    "bfloat16": (torch.bfloat16, 2, tl.uint16),
-    "float16": (torch.float16, 2, tl.uint16),
+    "float32": (torch.float32, 4),
+    "bfloat16": (torch.bfloat16, 2),
+    "float16": (torch.float16, 2),
 }
 TILE_BYTES: Final = 32 << 10  # a block's tile, as float32: more would not fit its registers
 LAUNCHES_AHEAD: Final = 3  # buckets in the stream, so that the next one begins without waiting for Python
@@ -50,7 +49,6 @@ class Engine:
     first:               the number of each bucket's first operation in this round, followed by the end
                          (one past the round's last operation)
     sent, received:      the send and receive slots that the wire uses, as [C, S] byte tensors on the device
-    checker:             a stream that verifies received chunks; without one, chunks have no checksums
     wire_dtype:          the dtype in which chunks are sent, such as "bfloat16" for float32 gradients;
                          "" means the gradients' own dtype
     flush:               makes received chunks visible to the kernel, on GPUs that need it
@@ -69,31 +67,24 @@ class Engine:
         blocks: int = 2,
         threads: int = 512,
         tile_bytes: int = TILE_BYTES,
-        checker: Stream | None = None,
         wire_dtype: str = "",
         flush: Flush | None = None,
     ) -> None:
         self.flush = flush
         self.dtypes = (dtype, wire_dtype or dtype)
-        _check(slots, chunk_bytes, *self.dtypes, checker is not None)
+        _check(slots, chunk_bytes, *self.dtypes)
         self.slots = slots
         self.chunk_bytes = chunk_bytes
         self.blocks = blocks
-        self.dtype, self.item, _ = DTYPES[dtype]
+        self.dtype, self.item = DTYPES[dtype]
         self._stream = stream
         capacity = 1 << (4 * slots).bit_length()  # each slot is one give and one take, at both neighbours
         self.flags, self._memory = shared(capacity, blocks, stream.pinned)
         self.device = torch.empty(0, device=device).device  # resolves the device's index
         self.on_host = isinstance(stream, CpuStream) and self.device.type == "cpu"
         self.sent, self.received = self.allocate_slots(), self.allocate_slots()
-        self._constants = {
-            wire: kernel_constants(dtype, wire, capacity, blocks, threads, tile_bytes) for wire in self.dtypes
-        }
+        self._constants = kernel_constants(dtype, capacity, blocks, threads, tile_bytes)
         self._slot_units = chunk_bytes // UNIT
-        self._checker = checker
-        if checker is not None:
-            self._checks, self._check_memory = shared(capacity, 1, checker.pinned)
-            self._check_constants = {**self._constants[dtype], "BLOCKS": 1}
         self._epoch = 0
         self._kept: list[deque[tuple[int, ...]]] = []
         self._open = False
@@ -103,17 +94,13 @@ class Engine:
         """Launch each kernel variant once with no work, to compile and load it. CUDA loads code only when all
         running kernels have ended (!), so a first launch during a round could deadlock with a waiting
         kernel."""
-        slots = [self.sent.view(self.dtype)] * 4
-        for wire in self._constants:
+        for wire in dict.fromkeys(self.dtypes):
             self._launch(wire, self.sent, self.sent, (0, 0, 0))
-        if self._checker is not None:
-            arguments = (*self._check_memory, *slots, 0, 0, 0)
-            self._checker.launch(kernels.reduce_bucket, 1, arguments, self._check_constants)
 
     def _launch(self, wire: str, own: torch.Tensor, kept: torch.Tensor, numbers: tuple[int, ...]) -> None:
         slots = [tensor.view(DTYPES[wire][0]) for tensor in (self.received, self.sent)]
         arguments = (*self._memory, *slots, own.view(self.dtype), kept.view(self.dtype), *numbers)
-        self._stream.launch(kernels.reduce_bucket, self.blocks, arguments, self._constants[wire])
+        self._stream.launch(kernels.reduce_bucket, self.blocks, arguments, self._constants)
 
     @property
     def expired(self) -> bool:
@@ -121,14 +108,9 @@ class Engine:
         return self.flags.expired_epoch >= self._epoch
 
     @property
-    def checked(self) -> bool:
-        """Whether chunks carry checksums."""
-        return self._checker is not None
-
-    @property
     def broken(self) -> BaseException | None:
         """The error of a kernel that has failed, or None."""
-        return self._stream.failure or (self._checker.failure if self._checker is not None else None)
+        return self._stream.failure
 
     # -- a round ------------------------------------------------------------------------------
 
@@ -232,7 +214,7 @@ class Engine:
         number = self._asked[bucket]
         self._asked[bucket] = number + 1
         assert number < self.first[bucket + 1], "more operations than the bucket has"
-        words = operation(self._layout, self._geometry, self.item, take, give, self.checked)
+        words = operation(self._layout, self._geometry, self.item, take, give)
         if not self._contributing and words[OWN] != ABSENT:
             words = (*words[:OWN], ZEROS, *words[OWN + 1 :])
         self._kept[bucket].append(words)
@@ -262,15 +244,11 @@ class Engine:
         size = self._geometry.buckets[bucket]
         if size:
             own = 0 if self._contributing else ZEROS
-            self.flags.publish((ABSENT, own, ABSENT, 0, size // self.item, 0))
+            self.flags.publish((ABSENT, own, ABSENT, 0, size // self.item))
 
     def is_done(self, number: int) -> bool:
         """Whether the kernel has finished operation ``number``, and its writes are visible system-wide."""
         return number < self.flags.published and number < self.flags.done
-
-    def checksum(self, number: int) -> int:
-        """Return the checksum of the chunk that operation ``number`` produced."""
-        return self.flags.checksum(number)
 
     def complete_up_to(self, bucket: int) -> bool:
         """Return whether every operation of buckets 0 to ``bucket`` is done."""
@@ -296,25 +274,6 @@ class Engine:
         self.received = spare
         return old
 
-    # -- received chunks  -----------------------------------------------------------------------
-
-    def check(self, slot: int, size: int) -> int:
-        """Start checksumming ``size`` bytes of receive slot ``slot``; returns the check's number."""
-        source = slot * self._slot_units
-        number = self._checks.publish((source, ABSENT, ABSENT, ABSENT, size // self.item, 1))
-        received = self.received.view(self.dtype)
-        sent = self.sent.view(self.dtype)
-        arguments = (*self._check_memory, received, sent, sent, sent, number, number + 1, 1)
-        assert self._checker is not None, "chunks have no checksums here"
-        self._checker.launch(kernels.reduce_bucket, 1, arguments, self._check_constants)
-        return number
-
-    def is_checked(self, number: int) -> bool:
-        return self._checks.done > number
-
-    def checked_sum(self, number: int) -> int:
-        return self._checks.checksum(number)
-
     def _bucket(self, take: int, give: int) -> int:
         spot = self._layout.received[take] if take >= 0 else self._layout.sent[give]
         return spot.bucket
@@ -328,7 +287,7 @@ class Engine:
     @property
     def ended(self) -> bool:
         """Whether all kernels have ended, so that slots, gradients and sums may be used again."""
-        return self._stream.idle and (self._checker is None or self._checker.idle)
+        return self._stream.idle
 
     def finish(self) -> None:
         """Prepare for the next round. Call it once ``ended`` is true."""
@@ -339,11 +298,9 @@ class Engine:
         self._sums = []
 
     def close(self) -> None:
-        """Abort the open round, if there is one, and close the streams."""
+        """Abort the open round, if there is one, and close the stream."""
         self.abort()
         self._stream.close()
-        if self._checker is not None:
-            self._checker.close()
 
 
 def check_sums(sums: torch.Tensor, size: int) -> None:
@@ -363,9 +320,7 @@ def operations(geometry: Geometry) -> list[int]:
     return counts
 
 
-def operation(
-    table: Layout, geometry: Geometry, item: int, take: int, give: int, checked: bool
-) -> tuple[int, ...]:
+def operation(table: Layout, geometry: Geometry, item: int, take: int, give: int) -> tuple[int, ...]:
     """Return the kernel's queue entry (see ``flags.py``) that consumes received chunk ``take`` and produces
     outgoing chunk ``give``. Either is -1 if there is none."""
     slot_units = geometry.chunk_bytes // UNIT
@@ -380,12 +335,10 @@ def operation(
         own = spot.start // UNIT if spot.step <= geometry.members - 2 else ABSENT
         kept = spot.start // UNIT if spot.step >= geometry.members - 2 else ABSENT
     sent = ABSENT if give < 0 else (give % geometry.slots) * slot_units
-    return received, own, sent, kept, (spot.end - spot.start) // item, int(checked and give >= 0)
+    return received, own, sent, kept, (spot.end - spot.start) // item
 
 
-def kernel_constants(
-    dtype: str, wire_dtype: str, queue: int, blocks: int, threads: int, tile_bytes: int
-) -> dict[str, Any]:
+def kernel_constants(dtype: str, queue: int, blocks: int, threads: int, tile_bytes: int) -> dict[str, Any]:
     """Return the compile-time arguments of ``kernels.reduce_bucket``, in its order."""
     item = DTYPES[dtype][1]
     return {
@@ -394,13 +347,12 @@ def kernel_constants(
         "TILE": tile_bytes // 4,
         "UNIT": UNIT // item,
         "THREADS": threads,
-        "WORD": DTYPES[wire_dtype][2],
     }
 
 
-def _check(slots: int, chunk_bytes: int, dtype: str, wire_dtype: str, checked: bool) -> None:
-    if wire_dtype != dtype and (checked or (dtype, wire_dtype) != ("float32", "bfloat16")):
-        remedy = "only float32 gradients without checksums can, as bfloat16"
+def _check(slots: int, chunk_bytes: int, dtype: str, wire_dtype: str) -> None:
+    if wire_dtype != dtype and (dtype, wire_dtype) != ("float32", "bfloat16"):
+        remedy = "only float32 gradients can, as bfloat16"
         raise ConfigError(f"these gradients of {dtype} cannot travel as {wire_dtype}: {remedy}")
     if dtype not in DTYPES:
         raise ConfigError(f"gradients of {dtype} cannot be summed; choose one of {', '.join(DTYPES)}")

@@ -14,7 +14,6 @@ stale value is recognisable:
     OVER          host        operations 0 .. n-1 belong to rounds that have ended
     EXPIRED[b]    kernel      block b gave up in epoch n, and does nothing in later launches of it (!)
     HEAD[block]   kernel      the block has done its part of operations 0 .. n-1
-    SUM[op,block] kernel      the block's part of the checksum of an operation, where one was asked for
 
 Nothing the host writes may be changed by an atomic operation of the kernel: over PCIe it would be a read and
 a write, and could undo what the host wrote in between. So the kernel loads those words, and stores its own.
@@ -44,7 +43,7 @@ FIELDS: Final = 8  # words of an operation in the queue
 UNIT: Final = 16  # bytes: offsets in the queue count these, so that the kernel may load whole vectors
 EXACT_BYTES: Final = 64 << 10  # buckets up to this size, which may hold counts, keep their type on the wire
 
-RECEIVED, OWN, SENT, KEPT, ELEMENTS, CHECK = range(6)  # the words of an operation
+RECEIVED, OWN, SENT, KEPT, ELEMENTS = range(5)  # the words of an operation
 ABSENT: Final = -1  # an offset that an operation does not have
 ZEROS: Final = -2  # the share of a member that does not contribute: -0, which changes no sum, not even -0
 
@@ -62,19 +61,17 @@ def words_of_flags(blocks: int) -> int:
 
 
 class Flags:
-    """The host's access to the ``flags``, the operation ``queue`` and the checksums ``sums``, which it shares
-    with the kernel.
+    """The host's access to the ``flags`` and the operation ``queue``, which it shares with the kernel.
 
-    flags:  int64[words_of_flags(blocks)];  queue: int64[slots, FIELDS];  sums: int64[slots, blocks]
+    flags:  int64[words_of_flags(blocks)];  queue: int64[slots, FIELDS]
     """
 
-    def __init__(self, flags: Words, queue: Words, sums: Words, blocks: int) -> None:
+    def __init__(self, flags: Words, queue: Words, blocks: int) -> None:
         assert len(flags) == words_of_flags(blocks), "flags are of another number of blocks"
-        assert len(queue) == len(sums) and queue.shape[1] == FIELDS and sums.shape[1] == blocks
+        assert queue.shape[1] == FIELDS
         assert len(queue) & (len(queue) - 1) == 0, "the kernel finds an operation's place by its low bits"
         self._flags = flags
         self._queue = queue
-        self._sums = sums
         self._blocks = blocks
         self._heads = flags.data[HEADS::LINE]
         self._expired = flags.data[EXPIRED::LINE]
@@ -127,12 +124,6 @@ class Flags:
         self.published = number + 1
         return number
 
-    def checksum(self, number: int) -> int:
-        """Return the checksum of completed operation ``number``. It is available until ``capacity`` more
-        operations are published."""
-        assert number < self.done and self.published - number <= len(self._queue)
-        return int(self._sums[number % len(self._queue)].sum()) & 0xFFFFFFFF
-
     def abort(self, epoch: int) -> None:
         """Tell the kernels launched with an epoch (a count of rounds) of at most ``epoch`` to exit. They
         check this flag between operations and while they wait."""
@@ -150,9 +141,9 @@ class Flags:
                 pass
 
 
-def shared(capacity: int, blocks: int, pin: bool) -> tuple[Flags, tuple[Any, Any, Any]]:
+def shared(capacity: int, blocks: int, pin: bool) -> tuple[Flags, tuple[Any, Any]]:
     """Allocate the memory that host and kernel share. Return the host's ``Flags``, and the tensors (queue,
-    flags, sums) to pass to a kernel with ``blocks`` thread blocks."""
+    flags) to pass to a kernel with ``blocks`` thread blocks."""
     import torch
 
     def words(count: int) -> Any:
@@ -160,5 +151,4 @@ def shared(capacity: int, blocks: int, pin: bool) -> tuple[Flags, tuple[Any, Any
 
     queue = words(capacity * FIELDS).view(capacity, FIELDS)
     flags = words(words_of_flags(blocks))
-    sums = words(capacity * blocks).view(capacity, blocks)
-    return Flags(flags.numpy(), queue.numpy(), sums.numpy(), blocks), (queue, flags, sums)
+    return Flags(flags.numpy(), queue.numpy(), blocks), (queue, flags)

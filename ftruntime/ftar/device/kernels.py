@@ -18,7 +18,6 @@ import triton
 import triton.language as tl
 from triton import knobs
 
-from . import checksum
 from . import flags as f
 
 LINE = tl.constexpr(f.LINE)
@@ -36,10 +35,7 @@ OWN = tl.constexpr(f.OWN)
 SENT = tl.constexpr(f.SENT)
 KEPT = tl.constexpr(f.KEPT)
 ELEMENTS = tl.constexpr(f.ELEMENTS)
-CHECK = tl.constexpr(f.CHECK)
 ABSENT = tl.constexpr(f.ABSENT)
-MIX_INDEX = tl.constexpr(checksum.MIX_INDEX)
-MIX_WORD = tl.constexpr(checksum.MIX_WORD)
 NAN = tl.constexpr(0x7FC00000)
 NEGATIVE_ZERO = tl.constexpr(-(1 << 31))  # as bits, because Triton drops the sign of the constant -0.0
 
@@ -140,35 +136,15 @@ def converted(values, TO: tl.constexpr):
 
 
 @device
-def mixed(result, at, WORD: tl.constexpr):
-    """Hash each element of ``result`` with its index ``at``, for the checksum of ``checksum.py``."""
-    word = result.to(WORD, bitcast=True).to(tl.uint32)
-    word = (word ^ (at.to(tl.uint32) * MIX_INDEX)) * MIX_WORD
-    return word ^ (word >> 15)
-
-
-@device
 def carry_out(
-    place,
-    received,
-    sent,
-    own,
-    kept,
-    block,
-    BLOCKS: tl.constexpr,
-    TILE: tl.constexpr,
-    UNIT: tl.constexpr,
-    WORD: tl.constexpr,
+    place, received, sent, own, kept, block, BLOCKS: tl.constexpr, TILE: tl.constexpr, UNIT: tl.constexpr
 ):
-    """Execute this block's tiles of the operation at ``place`` in the queue. Return the block's part of the
-    checksum, or 0 if none was requested."""
+    """Execute this block's tiles of the operation at ``place`` in the queue."""
     source = tl.load(place + RECEIVED, volatile=True)
     share = tl.load(place + OWN, volatile=True)
     slot = tl.load(place + SENT, volatile=True)
     keep = tl.load(place + KEPT, volatile=True)
     count = tl.load(place + ELEMENTS, volatile=True)
-    check = tl.load(place + CHECK, volatile=True)
-    digest = tl.zeros([TILE], tl.uint32)
     # Whole units are moved, since buffers are padded to them: so masks never split a vector.
     padded = tl.cdiv(count, UNIT) * UNIT
     held = tl.where(share >= 0, padded, 0)  # elements of the own share that are read, and not just zeros
@@ -192,10 +168,7 @@ def carry_out(
             tl.store(sent + slot * UNIT + at, result, mask=inside)
         if keep >= 0:
             tl.store(kept + keep * UNIT + at, converted(result, kept.dtype.element_ty), mask=inside)
-        if check != 0:
-            digest += tl.where(at < count, mixed(result, at, WORD), 0)
         start += BLOCKS * TILE
-    return tl.sum(digest, axis=0).to(tl.int64)
 
 
 COUNTERS = ["first", "end", "epoch"]  # grow without bound: no value may trigger a recompilation
@@ -205,7 +178,6 @@ COUNTERS = ["first", "end", "epoch"]  # grow without bound: no value may trigger
 def reduce_bucket(
     queue,  # int64[QUEUE, FIELDS], pinned
     flags,  # int64, pinned
-    sums,  # int64[QUEUE, BLOCKS], pinned
     received,  # receive slots
     sent,  # send slots
     own,  # the bucket's gradient
@@ -219,7 +191,6 @@ def reduce_bucket(
     TILE: tl.constexpr,  # elements that a block takes at a time
     UNIT: tl.constexpr,  # elements in the unit in which offsets count
     THREADS: tl.constexpr,  # threads in a block
-    WORD: tl.constexpr,  # the unsigned type as wide as an element of a slot
 ):
     """Sum one bucket's chunks by running entries ``first`` to ``end`` - 1 of ``queue``, each as soon as the
     host has written it. The kernel ends early if the host aborts this round (``epoch``), or has no work for
@@ -238,8 +209,7 @@ def reduce_bucket(
         tl.debug_barrier()
         if going:
             place = queue + (op % QUEUE) * FIELDS
-            total = carry_out(place, received, sent, own, kept, block, BLOCKS, TILE, UNIT, WORD)
-            tl.store(sums + (op % QUEUE) * BLOCKS + block, total)
+            carry_out(place, received, sent, own, kept, block, BLOCKS, TILE, UNIT)
             # Every thread's stores come before the flag: the barrier orders them before this thread, and the
             # release orders them for the whole system, the NIC included.
             tl.debug_barrier()

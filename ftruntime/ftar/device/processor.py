@@ -17,7 +17,6 @@ from ftruntime.system.threads import RankThread
 
 from ..waiting import Pace
 from . import flags as f
-from .checksum import checksum
 
 BACKOFF_S: Final = (0.0,) * 200 + (20e-6,) * 200  # between the first polls of TAIL
 
@@ -71,24 +70,21 @@ class CpuStream:
 
 def _carry_out(arguments: tuple[Any, ...], constants: Mapping[str, Any]) -> None:
     """Execute the operations of one launch, as ``kernels.reduce_bucket`` does on a GPU."""
-    operations, flags, sums, received, sent, own, kept, first, end, epoch = arguments
+    operations, flags, received, sent, own, kept, first, end, epoch = arguments
     received = received.view(-1)
     sent = sent.view(-1)
     words = flags.numpy()
     places = operations.numpy()
-    parts = sums.numpy()
     unit = constants["UNIT"]
     capacity = constants["QUEUE"]
     for op in range(max(words[f.HEADS], words[f.OVER]), end):
         if op < first or not _await_operation(words, op, epoch):
             return
-        source, share, slot, keep, count, check = places[op % capacity, :6].tolist()
+        source, share, slot, keep, count = places[op % capacity, :5].tolist()
         result = _result(received, own, source, share, count, unit).to(sent.dtype)
         for tensor, at in ((sent, slot), (kept, keep)):
             if at >= 0:
                 tensor[at * unit : at * unit + count].copy_(result)
-        if check:
-            parts[op % capacity, 0] = checksum(result.view(torch.uint8).numpy(), result.element_size())
         words[f.HEADS] = op + 1
 
 

@@ -9,7 +9,7 @@ namespace ftar {
 // An entry of the kernel's queue. Offsets count units: as many elements as FTAR_UNIT bytes of gradient hold.
 struct Operation {
   int64_t received = FTAR_ABSENT, own = FTAR_ABSENT, sent = FTAR_ABSENT, kept = FTAR_ABSENT;
-  int64_t elements = 0, check = 0;
+  int64_t elements = 0;
 };
 
 struct Addresses {

@@ -86,7 +86,6 @@ class Members:
         chunk_bytes=256,
         slots=4,
         blocks=1,
-        checked=False,
         patience=QUICK,
         quiet=0.05,
         stream=InterpreterStream,
@@ -100,7 +99,7 @@ class Members:
         self.damage = lambda there: None
         self.intruders = []  # writes of an earlier round that landed in slots that are in use
         self.net = Net(landed=self._landed)
-        self.blocks, self.checked, self.stream = blocks, checked, stream
+        self.blocks, self.stream = blocks, stream
         self.patience, self.quiet = patience, quiet
         self.all = {}
         for replica in range(count):
@@ -110,8 +109,7 @@ class Members:
         """A member that all others meet, and that meets them."""
         engine = Engine(
             self.stream(self.blocks), self.slots, self.chunk_bytes, self.dtype, blocks=self.blocks,
-            threads=32, tile_bytes=self.tile_bytes, checker=self.stream(1) if self.checked else None,
-            wire_dtype=self.wire_dtype,
+            threads=32, tile_bytes=self.tile_bytes, wire_dtype=self.wire_dtype,
         )  # fmt: skip
         wire = MemoryWire(self.net, me, engine.sent, engine.received)
         self.budgets[me] = ctypes.c_int64(UNLIMITED)

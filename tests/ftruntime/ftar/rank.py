@@ -62,7 +62,7 @@ def on_nixl(job, me):
 
     engine = Engine(
         InterpreterStream(1), job["slots"], job["chunk_bytes"], job["dtype"], blocks=1, threads=32,
-        tile_bytes=job["chunk_bytes"], checker=InterpreterStream(1) if job["checked"] else None,
+        tile_bytes=job["chunk_bytes"],
     )  # fmt: skip
     wire = NixlWire(me, engine.sent, engine.received)
     patience = Patience(chunk=job["patience"], kernel=20.0, retries=3)

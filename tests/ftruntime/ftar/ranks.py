@@ -23,7 +23,7 @@ class Ranks:
     def __init__(self, folder, count, rounds, **options):
         job = {
             "folder": str(folder), "count": count, "rounds": rounds, "dtype": "float32", "slots": 4,
-            "chunk_bytes": 1024, "checked": False, "sizes": [4 * 3000, 4 * 5], "patience": 120.0,
+            "chunk_bytes": 1024, "sizes": [4 * 3000, 4 * 5], "patience": 120.0,
             "library": "nixl", "fault": None, **options,
         }  # fmt: skip
         self._outputs = [folder / f"{replica}.out" for replica in range(count)]

@@ -29,9 +29,8 @@ def processor(blocks):
 def ring(request):
     made = []
 
-    def make(*arguments, checked=False, **options):
-        checked = checked and request.param == "python"
-        made.append(Members(*arguments, loop=request.param, checked=checked, **options))
+    def make(*arguments, **options):
+        made.append(Members(*arguments, loop=request.param, **options))
         return made[-1]
 
     yield make
@@ -44,7 +43,7 @@ def ring(request):
     "dtype, item, count, slots", [("float32", 4, 2, 4), ("bfloat16", 2, 3, 2), ("float16", 2, 4, 8)]
 )
 def test_sums_equal_the_reference_bit_for_bit(ring, dtype, item, count, slots):
-    members = ring(count, dtype, slots=slots, chunk_bytes=512, tile_bytes=1024, checked=count < 4)
+    members = ring(count, dtype, slots=slots, chunk_bytes=512, tile_bytes=1024)
     members.check(members.reduce(1, [item * elements for elements in UNEVEN]))
 
 
@@ -78,9 +77,9 @@ def test_a_member_that_contributes_zeros_gets_the_sums_too(ring, stream):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype, item", [("float32", 4), ("bfloat16", 2), ("float16", 2)])
-@pytest.mark.parametrize("count, slots, checked", [(2, 4, True), (5, 1, False), (12, 3, True)])
-def test_the_cpu_stream_gives_the_same_bits_as_the_kernel(ring, dtype, item, count, slots, checked):
-    members = ring(count, dtype, slots=slots, chunk_bytes=512, checked=checked, stream=processor)
+@pytest.mark.parametrize("count, slots", [(2, 4), (5, 1), (12, 3)])
+def test_the_cpu_stream_gives_the_same_bits_as_the_kernel(ring, dtype, item, count, slots):
+    members = ring(count, dtype, slots=slots, chunk_bytes=512, stream=processor)
     sizes = [item * elements for elements in UNEVEN]
     for round in (1, 2):
         members.check(members.reduce(round, sizes, seed=round))
@@ -175,7 +174,7 @@ class Allocations(TorchDispatchMode):
 def test_nothing_is_allocated_after_the_first_round(ring, monkeypatch):
     """Also when a round fails, and slots are taken away from a member that stands still."""
     monkeypatch.setattr(Allocations, "made", [])
-    members = ring(3, checked=True, stream=processor)
+    members = ring(3, stream=processor)
     victim, sizes, looks = members.ids[1], [4 * 300, 4], itertools.count()
     members.check(members.reduce(1, sizes, watch=Allocations))
     members.net.stop(victim)

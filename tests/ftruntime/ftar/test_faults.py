@@ -61,29 +61,12 @@ def flip(there):
     there[len(there) // 2 | 3] ^= 1
 
 
-@pytest.mark.parametrize("at", [0, 5, 11])
-def test_a_damaged_chunk_is_found_and_sent_again(ring, at):
-    members = ring(3, chunk_bytes=256, checked=True)
-    members.damage = damage = Damage(at, flip)
-    members.check(members.reduce(1, SIZES))
-    assert damage.seen > at, "the damage was done"
-    assert ignored(members) == {"damaged": 1}
-
-
-def test_without_checksums_damage_goes_unseen(ring):
-    """So the test above sees what the checksums do, and not that nothing happens."""
+def test_the_reference_notices_a_damaged_chunk(ring):
+    """So the other tests would see a fault that changes a sum."""
     members = ring(3, chunk_bytes=256)
     members.damage = Damage(5, flip)
     with pytest.raises(AssertionError, match="other bits"):
         members.check(members.reduce(1, SIZES))
-
-
-def test_repeated_damage_fails_the_link(ring):
-    members = ring(2, chunk_bytes=256, checked=True)
-    members.damage = flip
-    found = members.reduce(1, SIZES)
-    reports = [error.report for error in found.values() if isinstance(error, Failure)]
-    assert any(r.error_class is ErrorClass.PEER_LOST and "retries" in r.reason and r.accused for r in reports)
 
 
 def ignored(members):
@@ -270,7 +253,7 @@ def test_waiting_for_quiet_is_what_keeps_late_writes_out_of_the_slots(ring, monk
 def test_a_kernel_that_fails_is_fatal_for_its_rank_only(ring, monkeypatch):
     members = ring(2)
     one = members.all[MemberId(0, 1)]
-    one.engine._constants["float32"]["UNIT"] = "nonsense"
+    one.engine._constants["UNIT"] = "nonsense"
     found = members.reduce(1, SIZES)
     report = found[one.me].report
     assert report.error_class is ErrorClass.LOCAL_FATAL and "kernel" in report.reason and not report.accused

@@ -33,7 +33,7 @@ def ranks(tmp_path):
 
 @pytest.mark.slow
 def test_sums_equal_the_reference_as_members_change(ranks):
-    job = ranks(3, [[0, 1, 2], [0, 2], [1, 2], [0, 1, 2]], checked=True)
+    job = ranks(3, [[0, 1, 2], [0, 2], [1, 2], [0, 1, 2]])
     for replica, rounds in ((0, (1, 2, 4)), (1, (1, 3, 4)), (2, (1, 2, 3, 4))):
         for round in rounds:
             said = job.hear(replica, "round", round)
