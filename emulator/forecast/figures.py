@@ -15,7 +15,6 @@ from .availability import COMMIT, EVALUATION, INITIAL_WEIGHTS, MAINTENANCE, NO_S
 from .gpu_loss import Curve, GpuLossEstimate
 from .history import CATCHING_UP, DOWN, TRAINING, History, Strike
 from .labels import label
-from .lanes import Lanes
 from .seed import AWAY, SHRUNK
 
 Figure = dict[str, Any]  # {"data": [...], "layout": {...}}
@@ -38,15 +37,6 @@ MARKS = {
     "network or unexplained": ("network", "other"),
 }
 SYMBOLS = ("circle", "square", "x", "diamond", "star", "triangle-up")
-PHASES = {
-    "compute": ("compute", "@phase1"),
-    "ftar": ("all-reduce", "@phase2"),
-    "vote": ("vote", "@phase3"),
-    "quorum": ("write to the store", "@phase4"),
-    "commit": ("optimizer", "@phase5"),
-    "restart": ("restart", "@lost"),
-    "warm-up": ("warm-up and catch-up", "@away"),
-}
 REASONS = {
     AWAY: "a replica was down",
     SHRUNK: "a replica lacked GPUs",
@@ -64,7 +54,6 @@ REASONS = {
     "other": "slow links or GPUs",
 }
 ROW = 0.75  # height of a bar: without it, plotly fills the room up to the next replica of the same colour
-ZOOM_MS = (-15.0, 260.0)
 
 
 def systems(found: Answer) -> Figure:
@@ -167,50 +156,6 @@ def _marks(name: str, symbol: str, strikes: list[Strike], unit_s: int) -> Figure
         "marker": {"symbol": symbol, "color": "@ink", "size": 8, "line": {"color": "@card", "width": 1.5}},
         "hovertemplate": "replica %{y}: %{text}<extra></extra>",
     }
-
-
-def around_a_failure(lanes: Lanes) -> Figure:
-    """Draw each replica's phases around a failure, and beside them a close-up of the next step's end."""
-    end = min((s.end for s in lanes.slices if s.phase == "compute" and s.end > 1.0), default=0.0)
-    data = []
-    for phase, (name, colour) in PHASES.items():
-        found = [s for s in lanes.slices if s.phase == phase]
-        for axis, begin, scale in (("", 0.0, 1.0), ("2", end, 1000.0)):
-            data.append({
-                "type": "bar", "orientation": "h", "name": name, "legendgroup": phase, "showlegend": not axis,
-                "marker": {"color": colour}, "xaxis": f"x{axis}", "yaxis": "y",
-                "y": [_who(s.replica, lanes.replica) for s in found],
-                "base": [scale * (s.begin - begin) for s in found],
-                "x": [scale * (s.end - s.begin) for s in found],
-                "customdata": [_length(s.end - s.begin) for s in found],
-                "hovertemplate": "%{y}: %{customdata}<extra>" + name + "</extra>",
-            })  # fmt: skip
-    left = {
-        "domain": [0, 0.56],
-        "title": {"text": "seconds from the failure"},
-        "zeroline": True,
-        "showgrid": False,
-    }
-    right = {
-        "domain": [0.6, 1], "title": {"text": "the end of the step, in milliseconds"}, "range": list(ZOOM_MS),
-        "showgrid": False, "anchor": "y",
-    }  # fmt: skip
-    line = {
-        "type": "line",
-        "x0": 0,
-        "x1": 0,
-        "y0": 0,
-        "y1": 1,
-        "yref": "paper",
-        "line": {"color": "@ink", "dash": "dot"},
-    }
-    return figure(
-        data, 250, xaxis=left, xaxis2=right, yaxis=_names(), barmode="overlay", bargap=0.3, shapes=[line]
-    )
-
-
-def _who(replica: int, fails: int) -> str:
-    return f"replica {replica} fails" if replica == fails else f"replica {replica}"
 
 
 def durations(values: Sequence[float], what: str, colour: str) -> Figure:

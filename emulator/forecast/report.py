@@ -17,10 +17,9 @@ from . import figures
 from .answer import LONGEST_STALL, Answer, median_of
 from .emulated import away_seconds
 from .first_screen import decision, headline
-from .history import History
+from .history import DOWN, History
 from .job import PlannedJob
 from .labels import label
-from .lanes import Lanes
 from .record import duration_text
 from .seed import SeedResult
 from .spread import percent_format
@@ -44,10 +43,10 @@ def check_libraries() -> None:
         raise ConfigError(f'the report needs {error.name}; pip install "fthsdp[validate]"') from None
 
 
-def run_to_draw(runs: Sequence[SeedResult], seeds: int) -> tuple[History | None, Lanes, str]:
-    """Return the timelines of the first of ``runs`` in which a replica fails, and a sentence that says which
+def run_to_draw(runs: Sequence[SeedResult], seeds: int) -> tuple[History | None, str]:
+    """Return the timeline of the first of ``runs`` in which a replica fails, and a sentence that says which
     run that is. The first ``seeds`` of them have the job's own rate of failures."""
-    number = next((number for number, run in enumerate(runs) if run.lanes.slices), None)
+    number = next((number for number, run in enumerate(runs) if _has_restart(run.history)), None)
     if number is None:
         number = next((number for number, run in enumerate(runs) if _has_failure(run.history)), 0)
     which = (
@@ -55,20 +54,24 @@ def run_to_draw(runs: Sequence[SeedResult], seeds: int) -> tuple[History | None,
         if number < min(seeds, len(runs))
         else "No replica went down in the runs of the seeds, so this run had failures forced on it."
     )
-    return (runs[number].history, runs[number].lanes, which) if runs else (None, Lanes(), "")
+    return (runs[number].history, which) if runs else (None, "")
+
+
+def _has_restart(history: History) -> bool:
+    return _has_failure(history) and any(span.state == DOWN for span in history.spans)
 
 
 def _has_failure(history: History) -> bool:
     return any(strike.replica >= 0 for strike in history.strikes)
 
 
-def page(found: Answer, history: History | None, lanes: Lanes, command: str, which_run: str = "") -> str:
-    """Return the report as HTML. ``history`` and ``lanes`` are the timelines of an emulated run, if any."""
+def page(found: Answer, history: History | None, command: str, which_run: str = "") -> str:
+    """Return the report as HTML. ``history`` is the timeline of an emulated run, if any."""
     job = found.job
     return rendered(
         "page.html",
         found,
-        _charts(found, history, lanes),
+        _charts(found, history),
         job,
         a=found,
         title=job.name or f"Forecast for {job.cluster.gpus:,} GPUs",
@@ -80,7 +83,6 @@ def page(found: Answer, history: History | None, lanes: Lanes, command: str, whi
         length=duration_text(history.seconds) if history else "",
         which_run=which_run,
         gap=_gap(found.gap_seconds),
-        lanes=lanes,
         amount=_amount,
         command=command,
     )
@@ -140,7 +142,7 @@ def _data(value: Any) -> Any:
     return _safe(msgspec.json.encode(value).decode().replace("<", "\\u003c"))
 
 
-def _charts(found: Answer, history: History | None, lanes: Lanes) -> dict[str, figures.Figure]:
+def _charts(found: Answer, history: History | None) -> dict[str, figures.Figure]:
     """Return the charts by the id of the element that each is drawn in."""
     if history is None:
         return {}
@@ -152,8 +154,6 @@ def _charts(found: Answer, history: History | None, lanes: Lanes) -> dict[str, f
         charts["timeline"] = figures.timeline(history)
     if found.gpu_loss:
         charts["gpu_loss"] = figures.gpu_loss(found.gpu_loss)
-    if lanes.slices:
-        charts["failure"] = figures.around_a_failure(lanes)
     if found.stalls:
         charts["stalls"] = figures.durations(found.stalls, "length of the stall", "@lost")
     if found.catch_ups:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from emulator.virtual.config.settings import RunSettings
 from emulator.virtual.emulation import Emulation
 from emulator.virtual.results.lost_time import Stalls, Timeline
-from emulator.virtual.results.run_folder import EVENTS, TRACE, RunDir
+from emulator.virtual.results.run_folder import EVENTS, RunDir
 from emulator.virtual.runs.progress import Progress, Running
 from emulator.virtual.runs.run import RunError, run
 from faultinject.checker import LogReader
@@ -27,7 +27,6 @@ from ._skips import Skips, recovery_seconds
 from .emulated import as_emulated, early_seconds, settings_of, steps_of
 from .history import TRAINING, History, Watcher
 from .job import PlannedJob
-from .lanes import Lanes, lanes
 
 GO_ON = "go-on"
 START_STEPS = 3  # the longest start without a failure
@@ -63,7 +62,6 @@ class SeedResult(msgspec.Struct, frozen=True, kw_only=True):
     rolled_back: int
     faults: int
     history: History
-    lanes: Lanes
     checked: dict[str, tuple[int, int]]
     failures: list[str]
     trace_hash: str
@@ -133,7 +131,6 @@ def _run_skipping(job: PlannedJob, seed: int, path: Path, progress: Progress) ->
     return replace(
         found,
         steps=found.steps + skips.steps,
-        lanes=replace(found.lanes, at=skips.in_job(found.lanes.at)),
         skipped_seconds=found.history.seconds - ran.history.seconds,
         kinds=kinds_drawn(job, seed),
         is_early=early_seconds(job, seed) > 0,
@@ -188,7 +185,7 @@ class _Run:
             raise ConfigError(str(error)) from None
         if outcome.interrupted:
             raise KeyboardInterrupt
-        self._job, self._seed, self._path, self._summary = job, seed, path, outcome.summary
+        self._job, self._seed, self._summary = job, seed, outcome.summary
         watcher = Watcher(steps)
         for entry in LogReader(path / EVENTS):
             watcher.observe(entry)
@@ -216,7 +213,6 @@ class _Run:
             rolled_back=stalls.rolled_back,
             faults=found["faults_injected"],
             history=history,
-            lanes=lanes(self._path / TRACE, self.history, stalls.expected),
             checked={name: (each["checked"], each["violated"]) for name, each in found["invariants"].items()},
             failures=self.failures,
             trace_hash=found["trace_hash"],

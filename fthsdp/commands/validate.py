@@ -91,5 +91,5 @@ def _write(found: Answer, runs: list[SeedResult], out: Path, command: str) -> No
     """Write the summary and the report. Raises OSError."""
     run = found.job.run
     command += f" --seeds {run.seeds} --hours {run.hours:g}" if runs else ""
-    history, lanes, which_run = run_to_draw(runs, run.seeds)
-    write_answer(out, found, SUMMARY, page(found, history, lanes, command, which_run), REPORT)
+    history, which_run = run_to_draw(runs, run.seeds)
+    write_answer(out, found, SUMMARY, page(found, history, command, which_run), REPORT)

@@ -9,7 +9,6 @@ from emulator.forecast.capacity import capacity
 from emulator.forecast.emulated import away_seconds, mtbf_seconds
 from emulator.forecast.history import DOWN, TRAINING, History, Span, Stall, Strike
 from emulator.forecast.job_file import read_job
-from emulator.forecast.lanes import Lanes, Slice
 from emulator.forecast.seed import AWAY, SeedResult
 
 ROOT = Path(__file__).parents[3]
@@ -25,7 +24,6 @@ def run(seed=0, effective=0.95, stall=30.0, **other):
     found = {
         "seed": seed, "effective": effective, "lost": {**lost, AWAY: 0.99 - effective}, "seconds": DAY,
         "steps": 4320, "step_seconds": 20.0, "rolled_back": 0, "faults": 80,
-        "lanes": Lanes(1080.0, 1, "software", [Slice(1, "compute", -9, 0), Slice(2, "compute", -9, 11)]),
         "history": History(DAY, 12, spans, strikes, [Stall(5.0, stall)], [400.0, 460.0]),
         "checked": {"agreement": (100, 0)}, "failures": [], "trace_hash": "0",
     }  # fmt: skip

@@ -78,7 +78,7 @@ def test_shrinking_pays_only_when_spares_run_out(monkeypatch):
     assert restart[0] == pytest.approx(1 - 0.85 * AWAY_S / 2160 / 12, abs=0.004)  # 85 % end a process
     assert of_eight[0] == restart[0] and restart[1] < of_eight[1] < unlimited[1]
     whole = msgspec.structs.replace(answer(PAPER, capacity(PAPER), [run()], run()), gpu_loss=found)
-    html = page(whole, run().history, run().lanes, "")
+    html = page(whole, run().history, "")
     assert '<div id="gpu_loss">' in html and "nonuniform, 72 GPUs, +30% power" in html
 
 

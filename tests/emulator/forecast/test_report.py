@@ -12,13 +12,12 @@ import pytest
 
 from emulator.forecast.answer import answer
 from emulator.forecast.capacity import capacity
-from emulator.forecast.lanes import Lanes
 from emulator.forecast.report import page, run_to_draw
 from tests.browser import needs_a_browser, opened
 
 from .made_up import GOOD, PAPER, run
 
-CHARTS = ("systems", "waterfall", "timeline", "failure", "stalls", "catch_ups")
+CHARTS = ("systems", "waterfall", "timeline", "stalls", "catch_ups")
 
 
 class _Texts(HTMLParser):
@@ -49,7 +48,7 @@ def _answer():
 
 
 def _page():
-    return page(_answer(), GOOD[0].history, GOOD[0].lanes, "fthsdp validate paper.yaml")
+    return page(_answer(), GOOD[0].history, "fthsdp validate paper.yaml")
 
 
 def test_the_reports_figures_equal_those_of_the_summary():
@@ -68,18 +67,18 @@ def test_the_reports_figures_equal_those_of_the_summary():
 
 def _calm():
     history = msgspec.structs.replace(GOOD[0].history, strikes=[])
-    return run(history=history, lanes=Lanes())
+    return run(history=history)
 
 
 @pytest.mark.parametrize("seeds, said", [(3, "run 2 of 3"), (1, "forced")])
 def test_the_timeline_is_of_a_run_with_a_failure(seeds, said):
-    history, lanes, which = run_to_draw([_calm(), *GOOD], seeds)
-    assert (history, lanes) == (GOOD[0].history, GOOD[0].lanes) and said in which
+    history, which = run_to_draw([_calm(), *GOOD], seeds)
+    assert history == GOOD[0].history and said in which
 
 
 def test_no_timeline_is_drawn_if_no_run_has_a_failure():
-    history, lanes, which = run_to_draw([_calm()], 1)
-    text = page(_answer(), history, lanes, "fthsdp validate", which)
+    history, which = run_to_draw([_calm()], 1)
+    text = page(_answer(), history, "fthsdp validate", which)
     assert 'id="timeline"' not in text and "timeline" not in json.loads(_Texts(text).found["figures"])
 
 

@@ -41,7 +41,7 @@ def compared(job, folder):
     assert short.effective == pytest.approx(whole.effective, abs=2e-4)
     assert short.lost == pytest.approx(whole.lost, abs=2e-4)
     times_s = [
-        [run.seconds, run.lanes.at, *(strike.at for strike in run.history.strikes), *run.history.catch_ups]
+        [run.seconds, *(strike.at for strike in run.history.strikes), *run.history.catch_ups]
         for run in (short, whole)
     ]
     assert times_s[0] == pytest.approx(times_s[1], abs=1)

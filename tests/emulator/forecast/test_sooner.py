@@ -100,7 +100,7 @@ def test_a_go_with_short_steps_says_what_ends_sooner_and_what_to_do(tmp_path):
     line = shown.splitlines()[1]
     assert f"{24 * found.sooner.days:.3g} h sooner" in line and "CI" not in line
     assert "fthsdp launch" in re.search("What to do: .*", shown)[0]
-    page = report.page(found, GOOD[0].history, GOOD[0].lanes, "fthsdp validate")
+    page = report.page(found, GOOD[0].history, "fthsdp validate")
     assert (
         f"{24 * found.sooner.days:.3g} h sooner" in page.partition('id="decision"')[2].partition("</tr>")[0]
     )

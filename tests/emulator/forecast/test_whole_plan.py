@@ -25,7 +25,6 @@ from emulator.forecast.emulated import faults_of, mtbf_seconds
 from emulator.forecast.first_screen import decision, headline
 from emulator.forecast.job import changed
 from emulator.forecast.job_file import read_job
-from emulator.forecast.lanes import Lanes
 from emulator.forecast.plan import _bill
 from emulator.forecast.record import reading
 from emulator.forecast.report import page
@@ -80,7 +79,7 @@ def test_the_stall_of_a_burst_is_shown_with_the_min_replicas_that_avoids_it(tmp_
     job = _logged(tmp_path, HOURLY + cut)
     found = answer(job, capacity(job), GOOD, run(), [run(stall=400.0)])
     assert "set layout.min_replicas to 1, which the worst burst leaves" in " ".join(found.reasons)
-    assert "<b>400 s</b>" in page(found, None, Lanes(), "")
+    assert "<b>400 s</b>" in page(found, None, "")
 
 
 def test_drawn_power_cuts_are_surveyed_over_the_planned_days():
