@@ -14,17 +14,14 @@ import msgspec
 from ftruntime.checkpoints.request_counts import admission_requests, restore_requests, save_requests
 from ftruntime.protocol.config import JobConfig
 
-from ._commit import commit_share, computing_days
-from .availability import ROLLBACKS, long_term_losses, maintenance_share, spares_held, spares_needed
-from .capacity import gpu_memory, network
+from ._commit import computing_days
+from .availability import maintenance_share, spares_held, spares_needed
 from .compare import System
-from .job import MONTH_HOURS, PlannedJob, changed
+from .job import MONTH_HOURS, PlannedJob
 from .seed import AWAY, stalled_share
 from .sizes import checkpoint_bytes, crossings, sizes, uplink_bytes
 from .spanning import spanning_share
 from .spread import Spread
-
-SIZES = 3  # numbers of replicas that are shown to each side of the job's own
 
 
 class Bill(msgspec.Struct, frozen=True):
@@ -44,17 +41,6 @@ class Worse(msgspec.Struct, frozen=True):
     effective: float
     low: float
     go: bool
-
-
-class Size(msgspec.Struct, frozen=True):
-    """Describes the job with another number of replicas. One failure takes the share ``lost`` of its GPUs."""
-
-    replicas: int
-    gpus_each: int
-    effective: float
-    lost: float
-    memory_gib: float
-    fits: bool
 
 
 class Requests(msgspec.Struct, frozen=True):
@@ -89,7 +75,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     bills: list[Bill]
     spare_hosts: int
     worse: list[Worse]
-    sizes: list[Size]
     maintenance: str
     building: str
     paid_gpus: int = 0
@@ -118,7 +103,6 @@ def plan(
         bills=[_bill(job, system) for system in systems],
         spare_hosts=spares_needed(job),
         worse=list(_worse(job, effective, lost, go, longest_stall_s)),
-        sizes=list(_sizes(job, lost)),
         maintenance=_maintenance(job),
         building=_building(job),
         paid_gpus=_paid_gpus(job),
@@ -187,25 +171,6 @@ def _worse(
             yield Worse(f"{what} (with a stall of {stall_s:,.0f} s)", mean, low, False)
         else:
             yield Worse(what, mean, low, go and low >= job.accept.effective_training_time)
-
-
-def _sizes(job: PlannedJob, lost: Mapping[str, float]) -> Iterator[Size]:
-    """Yield estimates for other numbers of replicas that divide the GPUs into whole hosts. More replicas lose
-    less at a failure, but each GPU holds more of the model."""
-    gpus, own = job.layout.replicas * job.ranks_per_replica, job.layout.replicas
-    hosts = max(1, gpus // job.cluster.gpus_per_host)
-    fit = [number for number in range(min(2, own), 257) if hosts % number == 0 or number == own]
-    place = fit.index(own) if own in fit else 0
-    stalls = sum(lost.values()) - lost[AWAY]
-    for replicas in fit[max(0, place - SIZES) : place + SIZES + 1]:
-        other = changed(job, "layout.replicas", replicas) if replicas != own else job
-        memory = gpu_memory(other)
-        share = 1 - stalls - lost[AWAY] * own / replicas
-        if own == 1:  # it rolls back at each failure, and several replicas only when all are down
-            share += long_term_losses(job).get(ROLLBACKS, 0.0) - long_term_losses(other).get(ROLLBACKS, 0.0)
-            share += commit_share(job) - commit_share(other)
-        fits = memory.ok and network(other).ok
-        yield Size(replicas, gpus // replicas, max(0.0, share), 1 / replicas, memory.used, fits)
 
 
 def _maintenance(job: PlannedJob) -> str:

@@ -22,9 +22,6 @@ def test_restarts_and_rollbacks_count_only_as_lost_time():
     assert found.go and found.lost["rollbacks"] > 0 and all(one.go for one in found.plan.worse)
     shown = dict(decision(found, date.today()))
     assert "stall" not in shown["Threshold"] and shown["More replicas"] == found.more_replicas
-    one, two, *_ = found.plan.sizes
-    assert (one.replicas, two.replicas) == (1, 2) and one.effective == pytest.approx(found.effective.mean)
-    assert two.effective > one.effective + found.lost["rollbacks"] - 0.009 / 10  # and a longer commit
 
 
 @pytest.mark.parametrize(
