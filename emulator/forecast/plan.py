@@ -20,7 +20,6 @@ from .compare import System
 from .job import MONTH_HOURS, PlannedJob
 from .seed import AWAY, stalled_share
 from .sizes import checkpoint_bytes, crossings, sizes, uplink_bytes
-from .spanning import spanning_share
 from .spread import Spread
 
 
@@ -65,7 +64,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     storage_tb:   the size of the checkpoints that are kept at a time
     maintenance:  report text on what host maintenance costs
     building:     report text on what happens if a whole data-centre building fails
-    spanning:     report text on how many replicas use a spare host in another building; "" with one building
     crossings:    the number of the ring's links that cross between buildings
     ring:         report text on those links and their traffic; "" with one building
     requests:     what the job asks of an object store; null in the answers of earlier releases
@@ -79,7 +77,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     building: str
     paid_gpus: int = 0
     storage_tb: float = 0.0
-    spanning: str = ""
     crossings: int = 0
     ring: str = ""
     requests: Requests | None = None
@@ -107,7 +104,6 @@ def plan(
         building=_building(job),
         paid_gpus=_paid_gpus(job),
         storage_tb=_storage_tb(job),
-        spanning=_spanning(job),
         crossings=crossings(job).total(),
         ring=_ring(job),
         requests=storage_requests(job),
@@ -197,13 +193,3 @@ def _ring(job: PlannedJob) -> str:
         return ""
     sent = f"a building sends {uplink_bytes(job) / 1e9:,.1f} GB a step"
     return f"{count} of its {job.layout.replicas} links cross between buildings; {sent}"
-
-
-def _spanning(job: PlannedJob) -> str:
-    if job.shape.buildings_used == 1:
-        return ""
-    share = spanning_share(job)
-    if share is None:
-        return "it was not examined how often a spare must come from another building"
-    line = f"with {spares_held(job):,} spare hosts, {share:.0%} of the replicas span buildings on average"
-    return f"{line}; that their steps are slower is not counted" if share else line

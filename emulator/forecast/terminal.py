@@ -159,7 +159,6 @@ def questions(found: Answer) -> list[str]:
         f"spare hosts needed: {plan.spare_hosts:,}",
         f"maintenance: {plan.maintenance}",
         f"loss of a building: {plan.building}",
-        *([f"placement: {plan.spanning}"] if plan.spanning else []),
         *([f"ring: {plan.ring}"] if plan.ring else []),
         *([f"requests to an object store: {plan.requests}"] if plan.requests else []),
     ]

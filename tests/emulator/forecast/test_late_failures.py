@@ -28,8 +28,7 @@ PAUSES = ("evaluation.duration=10min", "evaluation.every_steps=600")
 
 
 @pytest.fixture
-def forecast(tmp_path, monkeypatch):
-    monkeypatch.setattr("emulator.forecast.plan.spanning_share", lambda job: None)
+def forecast(tmp_path):
     (tmp_path / "job.yaml").write_text(JOB)
     return lambda *keys: judged(read_job(tmp_path / "job.yaml", settings=keys))
 

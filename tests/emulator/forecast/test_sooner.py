@@ -28,7 +28,6 @@ SHORT_STEPS = "{cluster: {gpus: 1024}, model: {parameters: 7.5B, step: 0.9 s}, l
 
 @pytest.fixture(autouse=True)
 def only_what_is_compared(monkeypatch):
-    monkeypatch.setattr("emulator.forecast.plan.spanning_share", lambda job: None)
     monkeypatch.setattr("plotly.offline.get_plotlyjs", str)
 
 

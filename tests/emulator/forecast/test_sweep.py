@@ -18,12 +18,6 @@ from .test_command import _fthsdp
 SWEEP = [("layout.replicas", (4, 8, 12)), ("failures.mtbf_minutes", (9.0, 18.0))]
 
 
-@pytest.fixture(autouse=True)
-def no_spanning(monkeypatch):
-    """Following the spare hosts takes seconds for each point, and no choice of a sweep depends on it."""
-    monkeypatch.setattr("emulator.forecast.plan.spanning_share", lambda job: None)
-
-
 def _swept(job=PAPER, axes=SWEEP, effective=lambda job: 0.9 + job.layout.replicas / 1000):
     plan = Plan(job, axes)
     return plan.swept([run(task.seed, effective(task.job)) for task in plan.tasks])

@@ -30,7 +30,6 @@ from emulator.forecast.record import reading
 from emulator.forecast.report import page
 from emulator.forecast.seed import run_seed
 from emulator.forecast.sizes import fetch_seconds, host_bytes, network_of
-from emulator.forecast.spanning import spanning_share
 from emulator.forecast.survey import survey
 from emulator.forecast.terminal import basis, questions
 from emulator.forecast.validate import tasks_of
@@ -399,9 +398,3 @@ def test_a_job_needs_no_more_spares_for_one_outage_than_it_has_hosts(tmp_path):
     rows = _with_outages("fan", range(256))
     job = _logged(tmp_path, rows, "cluster.gpus=64", "model.parameters=8B", "failures.trace_gpus=64")
     assert survey(job).most_hosts_out == 8
-
-
-def test_replicas_span_buildings_unless_each_building_has_spares_enough():
-    job = changed(changed(PAPER, "cluster.gpus", 3072), "failures.mtbf_minutes", 120)
-    few, many = (spanning_share(changed(job, "layout.spare_hosts", count)) for count in (12, 120))
-    assert few > 0.05 and many == 0
