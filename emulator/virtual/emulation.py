@@ -25,14 +25,13 @@ from ftruntime.protocol.ids import Address, Position, Replica
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.step_time import close_limit_s
-from ftruntime.seams import Corpus
 
 from .cluster.consensus_store import StoreConfig
 from .cluster.network import Network
 from .config.settings import RunSettings
 from .devices.checkpoint_storage import Storage
 from .devices.compute_time import ComputeModel
-from .devices.corpus import LOCALES, FakerCorpus, Readable, Samples
+from .devices.corpus import LOCALES, Corpus, FakerCorpus, Readable, Samples
 from .devices.fingerprint import FingerprintDevice, Shared
 from .devices.hardware import ComputeConfig, MemoryConfig, NetworkConfig, slots_bytes
 from .engine.kernel import Kernel, settled_heap

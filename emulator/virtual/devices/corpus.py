@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, lru_cache
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from ftruntime.data import corpus_digest
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.seams import Corpus
 
 if TYPE_CHECKING:
     from faker import Faker
@@ -29,6 +28,13 @@ class Readable(Protocol):
     def tokens(self, stream: int, index: int) -> bytes: ...
 
     def digest(self, ranges: Sequence[SampleRange]) -> int: ...
+
+
+class Corpus(NamedTuple):
+    """Holds the tokens of a rank's samples, as a 64-bit digest and a function that returns their bytes."""
+
+    digest: int
+    tokens: Callable[[], bytes]
 
 
 class Samples(NamedTuple):

@@ -19,10 +19,11 @@ from typing import Any, NamedTuple
 
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import Lineage, Position, Replica, Round, Step
-from ftruntime.seams import Corpus, Launched, Ranges
+from ftruntime.seams import Ranges
 
 from ..engine.hashing import GOLDEN, MASK, ODD, mix, unmix
 from .compute_time import ComputeModel, Slowdown, Stream, done_at
+from .corpus import Corpus
 from .fingerprint_ring import Exchange, HeldRound
 from .hardware import MemoryConfig
 from .memory import Memory, OutOfMemory
@@ -31,6 +32,15 @@ _TWO_DOUBLES, _TWO_BITS = struct.Struct("<2d"), struct.Struct("<2Q")
 INFINITE = 0x7FF0000000000000  # the digest of a gradient that overflowed
 _PART_BIT = {"parameter": 5, "optimizer": 29}
 State = Any  # an int here; tensors in tensor fidelity. Never changed in place once handed out
+
+
+class Launched(NamedTuple):
+    """The result of ``launch``. ``ready`` has the time at which each bucket is complete, ``reused``
+    says that nothing had to be computed, and ``finite`` is False if the gradient is NaN."""
+
+    ready: tuple[float, ...]
+    reused: bool
+    finite: bool
 
 
 class Shared(NamedTuple):

@@ -20,9 +20,9 @@ from torch import Tensor
 
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import Round
-from ftruntime.seams import Corpus
 
 from ..engine.hashing import GOLDEN, mix
+from .corpus import Corpus
 from .fingerprint import FingerprintDevice, Shared, State, adjacent_bits
 from .tensor_ring import TensorExchange, TensorHeld
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import contextmanager
 
 from emulator.virtual.devices.compute_time import ComputeConfig, ComputeModel
+from emulator.virtual.devices.corpus import Corpus
 from emulator.virtual.devices.fingerprint import Shared
 from emulator.virtual.devices.hardware import MemoryConfig
 from emulator.virtual.devices.memory import OutOfMemory
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.seams import Corpus
 from tests.tools.device_suite.rank import ROOT
 
 BUCKETS = (40, 96)

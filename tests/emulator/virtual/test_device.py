@@ -14,7 +14,7 @@ from emulator.virtual.devices.memory import Memory, OutOfMemory
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.seams import Device
+from tests.tools.device_suite.interface import Device
 from tests.tools.device_suite.ring import run_ring, run_tap
 
 from .devices import BUCKETS, GRADS, MEMORY, RANGES, TIMES, corpus, shared

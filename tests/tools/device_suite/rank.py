@@ -7,11 +7,14 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, NamedTuple, Protocol
 
+from emulator.virtual.devices.corpus import Corpus
+from emulator.virtual.devices.fingerprint import Launched
 from ftruntime.protocol.geometry import Geometry, geometry
 from ftruntime.protocol.ids import Lineage, Replica, Round
 from ftruntime.protocol.ledger import SampleRange
-from ftruntime.seams import Corpus, Device, Exchange, Launched, Ranges
+from ftruntime.seams import Ranges
 
+from .interface import Device, Exchange
 from .ring import run_ring
 
 CHUNK_BYTES, SLOTS = 64, 2

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from ftruntime.protocol.geometry import Geometry
-from ftruntime.seams import Exchange, HeldRound
+
+from .interface import Exchange, HeldRound
 
 
 def run_ring(exchanges: Sequence[Exchange], geometry: Geometry) -> dict[tuple[int, int], Any]:

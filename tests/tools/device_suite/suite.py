@@ -1,4 +1,4 @@
-"""What every device must do for a rank (``ftruntime.seams.Device``, design 2).
+"""What every device must do for a rank (``interface.py``, design 2).
 
     class TestMine(DeviceConformance):
         capabilities = frozenset({"retains", "limited"})
@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 
 from conformance.examples import example_settings
 from conformance.suite import Conformance, needs
-from ftruntime.seams import Device
 
+from .interface import Device
 from .rank import Bench, Rank, Update, corpus, ranges, reduce, shape
 from .ring import run_tap
 
