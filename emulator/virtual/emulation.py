@@ -26,7 +26,7 @@ from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.step_time import close_limit_s
 
-from .cluster.consensus_store import StoreConfig
+from .cluster.consensus_store import STORE_LATENCY_S
 from .cluster.network import Network
 from .config.settings import RunSettings
 from .devices.checkpoint_storage import Storage
@@ -88,7 +88,6 @@ class Emulation:
         self.log = log
         uplink_gbps = (settings.uplink_gbps or math.inf) * ranks / settings.gpus_per_replica
         network = NetworkConfig(buildings=self.shape.buildings_used, uplink_gbps=uplink_gbps)
-        store = StoreConfig()
         self.network = Network(replicas, ranks, network)
         self.kernel = Kernel(self.network.lookahead, levels(ranks, self.config.fan_out))
         self.lanes = [self.kernel.lane(position) for position in range(ranks)]
@@ -98,7 +97,7 @@ class Emulation:
         self.kernel.careful = self.careful
         self.kernel.tie = self.tie
         # A vote has no effect until it reaches the store or triggers a fault.
-        self.kernel.horizon = min(store.latency_s, COMMAND_S)
+        self.kernel.horizon = min(STORE_LATENCY_S, COMMAND_S)
         self.reset_after_s = network.reset_after_s
         self.processes: dict[Address, Process] = {}
         self.messages_of_the_dead = 0
@@ -115,7 +114,7 @@ class Emulation:
         self.hosts = Hosts(self)
         self.hub: Hub | None = None
         if crossing is None or crossing.is_hub:
-            self.hub = Hub(self, schedule, store, on_span)
+            self.hub = Hub(self, schedule, on_span)
         self._injector = Injector(self, self.hub, ON_RANKS, ON_THE_HUB)
         self._faults = faults
         self.points: Points | None = None

@@ -1,6 +1,6 @@
 """Emulates the consensus store in virtual time, including its outages, partitions and data loss.
 
-A request and its answer each take ``latency_s``, and each replica's messages keep their order.
+A request and its answer each take ``STORE_LATENCY_S``, and each replica's messages keep their order.
 Requests that arrive at one time are served in the order of (replica, order of sending), and leases
 that end at that time end after them: nothing depends on which rank happened to run first.
 
@@ -18,7 +18,6 @@ import msgspec
 
 from ftruntime.log.headlog import HeadLog
 from ftruntime.protocol import store
-from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId, Replica
 from ftruntime.protocol.register import Register
@@ -28,19 +27,10 @@ from ..engine.kernel import Kernel
 Reply = Callable[[store.Answer, float], object]  # reply(answer, now)
 Deliver = Callable[[store.Change, float], object]  # deliver(change, now)
 Matches = Callable[[store.Request], bool]
+# One way, with the store's own consensus. 0 would break the order of simultaneous events.
+STORE_LATENCY_S: Final = 0.002
 BEFORE_REPORTS: Final = ()  # sort key: at one instant, store events precede hosts' reports
 Log = Callable[[list[object]], object]
-
-
-class StoreConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Settings of the emulated store. ``latency_s`` is one way, and includes the store's own consensus."""
-
-    latency_s: float = 0.002
-
-    def check(self) -> None:
-        """Raise ConfigError for a bad latency, such as 0, which breaks the order of simultaneous events."""
-        if not 0.0 < self.latency_s < 3600.0:
-            raise ConfigError(f"store.latency_s is {self.latency_s}; it must be above 0 and below an hour")
 
 
 class PendingRequest(NamedTuple):
@@ -75,11 +65,8 @@ class EmulatedStore:
     lists_checkpoints:  whether the log also gets the entries ``listed``
     """
 
-    def __init__(
-        self, kernel: Kernel, config: StoreConfig, log: Log, lists_checkpoints: bool = False
-    ) -> None:
-        config.check()
-        self._kernel, self._config, self._log = kernel, config, log
+    def __init__(self, kernel: Kernel, log: Log, lists_checkpoints: bool = False) -> None:
+        self._kernel, self._log = kernel, log
         self._register = Register()
         self._head_log = HeadLog(lists_checkpoints)
         self._inbox: dict[float, list[PendingRequest]] = {}
@@ -123,7 +110,7 @@ class EmulatedStore:
     def _travel(self, replica: Replica, to_store: bool) -> float:
         """Return the arrival time of a message sent now to or from the store. Each direction is FIFO."""
         way = (replica, to_store)
-        at = self._kernel.now + self._config.latency_s * self._slow
+        at = self._kernel.now + STORE_LATENCY_S * self._slow
         at = self._reached[way] = max(at, self._reached.get(way, 0.0))
         return at
 

@@ -98,7 +98,6 @@ class Network:
     """
 
     def __init__(self, replicas: int, ranks_per_replica: int, config: NetworkConfig) -> None:
-        config.check()
         self.topology = Topology(replicas, ranks_per_replica, config)
         self.faulty = self.doubled = False
         self._faults = LinkFaults(self.topology.building, config.reset_after_s)

@@ -16,7 +16,6 @@ class ComputeModel:
     """Computes when gradients are ready. All ranks of a replica get the same times, and so share events."""
 
     def __init__(self, config: ComputeConfig, buckets: int, seed: int) -> None:
-        config.check()
         self.config, self.buckets, self._seed = config, buckets, seed
         self.ready = lru_cache(maxsize=1024)(self._ready)
 

@@ -33,17 +33,6 @@ class NetworkConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reset_after_s: float = 15.0
     uplink_gbps: float = math.inf
 
-    def check(self) -> None:
-        """Raises ConfigError naming the first invalid value."""
-        for name in ("buildings", "ranks_per_host", "hosts_per_rack", "racks_per_zone"):
-            _at_least(f"network.{name}", getattr(self, name), 1)
-        _at_least("network.oversubscription", self.oversubscription, 1.0)
-        for name in ("latency_s", "nic_gbps", "reset_after_s"):
-            if not 0.0 < getattr(self, name) < math.inf:
-                raise ConfigError(f"network.{name} is {getattr(self, name)}; it must be above 0 and finite")
-        if min(self.latency_factors) < 1.0:
-            raise ConfigError(f"network.latency_factors are {self.latency_factors}; each must be at least 1")
-
 
 class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Times and speeds of an emulated GPU. The defaults give the published step of about 20 s.
@@ -61,17 +50,6 @@ class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     first_step_s: float = 120.0
     reduce_bps: float = 200e9
     copy_bps: float = 40e9
-
-    def check(self) -> None:
-        """Raises ConfigError naming the first invalid value."""
-        for name in self.__struct_fields__:
-            value = getattr(self, name)
-            least_excluded = name.endswith("_bps")
-            if not 0.0 <= value < math.inf or (least_excluded and value == 0.0):
-                bound = "above 0" if least_excluded else "0 or more"
-                raise ConfigError(f"compute.{name} is {value}; it must be {bound} and finite")
-        if self.jitter >= 1.0:
-            raise ConfigError(f"compute.jitter is {self.jitter}; it is a share and must be below 1")
 
 
 class MemoryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -102,8 +80,3 @@ class MemoryConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def slots_bytes(ftar: Ftar) -> int:
     """Return the bytes of GPU memory that the ring's send and receive slots take."""
     return 2 * ftar.slots * ftar.chunk_bytes
-
-
-def _at_least(name: str, value: float, least: float) -> None:
-    if not value >= least:
-        raise ConfigError(f"{name} is {value}; it must be at least {least:g}")

@@ -17,7 +17,7 @@ from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Address, Incarnation, Replica, Step
 
-from ..cluster.consensus_store import EmulatedStore, Reply, StoreConfig
+from ..cluster.consensus_store import EmulatedStore, Reply
 from .commands import COMMAND_S, Forget, HubMessage, Inject, Life
 from .interface import EmulatedJob
 from .process_state import ProcessState
@@ -55,13 +55,11 @@ class Hub:
     rounds:  the number of the last round that was opened
     """
 
-    def __init__(
-        self, job: EmulatedJob, schedule: Schedule, store: StoreConfig, on_span: OnSpan | None
-    ) -> None:
+    def __init__(self, job: EmulatedJob, schedule: Schedule, on_span: OnSpan | None) -> None:
         self._job = job
         self.config, self.settings, self.kernel, self.log = job.config, job.settings, job.kernel, job.log
         self.command, self.reached = job.command, job.reached
-        self.store = EmulatedStore(self.kernel, store, self._store_log, self.config.on_unreadable == "wait")
+        self.store = EmulatedStore(self.kernel, self._store_log, self.config.on_unreadable == "wait")
         self.launcher = ShrinkingLauncher(self, FIRST_WARM_UP_S)
         self.agenda = Agenda(schedule)
         self.over = float("inf")

@@ -171,21 +171,6 @@ def test_only_the_positions_that_a_fault_targets_are_affected():
 
 
 @pytest.mark.parametrize(
-    ("values", "named"),
-    [
-        ({"buildings": 0}, "network.buildings is 0"),
-        ({"oversubscription": 0.5}, "network.oversubscription is 0.5"),
-        ({"latency_s": 0.0}, "network.latency_s is 0.0"),
-        ({"nic_gbps": math.inf}, "network.nic_gbps is inf"),
-        ({"latency_factors": (1.0, 0.5, 1.0, 1.0)}, "network.latency_factors"),
-    ],
-)
-def test_an_invalid_network_configuration_is_refused(values, named):
-    with pytest.raises(ConfigError, match=named):
-        Network(2, 4, NetworkConfig(**values))
-
-
-@pytest.mark.parametrize(
     "fault",
     [
         LinkFault(LinkFaultKind.DOWN, 2.0, 1.0),

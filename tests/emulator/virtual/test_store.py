@@ -5,10 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from emulator.virtual.cluster.consensus_store import EmulatedStore, StoreConfig
+from emulator.virtual.cluster.consensus_store import EmulatedStore
 from emulator.virtual.engine.kernel import Kernel
 from ftruntime.protocol.config import JobConfig
-from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Commit, Head, Rollback, Status, successor
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.ledger import SampleRange
@@ -36,6 +35,11 @@ A1, A2, B1 = MemberId(0, 1), MemberId(0, 2), MemberId(1, 1)
 LATENCY = 0.5
 
 
+@pytest.fixture(autouse=True)
+def latency_that_adds_up_exactly(monkeypatch):
+    monkeypatch.setattr("emulator.virtual.cluster.consensus_store.STORE_LATENCY_S", LATENCY)
+
+
 def _record(member, step=0, as_of=0):
     return Record(member, Held(step, f"state {step}", (0,)), as_of, 0, Stance.RUNNING, True)
 
@@ -45,7 +49,7 @@ class World:
 
     def __init__(self):
         self.kernel, self.said, self.log = Kernel(), [], []
-        self.store = EmulatedStore(self.kernel, StoreConfig(latency_s=LATENCY), self.log.append)
+        self.store = EmulatedStore(self.kernel, self.log.append)
 
     def at(self, time, act):
         self.kernel.at(time, lambda event, now: act(), None)
@@ -348,8 +352,3 @@ def test_a_replica_that_is_gone_gets_no_notifications():
     world.store.unwatch(0)
     world.start()
     assert heard == []
-
-
-def test_a_store_without_latency_is_refused():
-    with pytest.raises(ConfigError, match="latency_s is 0"):
-        EmulatedStore(Kernel(), StoreConfig(latency_s=0.0), print)
