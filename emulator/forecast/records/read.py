@@ -117,7 +117,7 @@ class _Log(NamedTuple):
 def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[tuple[Event, ...], Found]:
     """Return the failures of a log in order of time, and how it was read.
 
-    times:  the unit or order of its times, one of ``times.SAYS``; empty if it is to be detected
+    times:  the unit or order of its times, as ``failures.trace_times``; empty if it is to be detected
     Raises ScheduleError, whose message begins with the path and the line, for anything wrong with the log.
     """
     text = text_of(path)

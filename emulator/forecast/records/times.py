@@ -21,7 +21,6 @@ UNITS = {
     "hours": 3600.0, "days": DAY,
 }  # fmt: skip
 DAY_FIRST, MONTH_FIRST = "day first", "month first"
-SAYS = (*UNITS, DAY_FIRST, MONTH_FIRST)  # what a person may say of a column
 
 Cell: TypeAlias = tuple[int, str]  # (line of the file, text)
 
@@ -83,7 +82,7 @@ def unit_in(name: str) -> str:
 def read_times(cells: Sequence[Cell], said: str = "", name: str = "time") -> list[float | None]:
     """Return the time of each cell in seconds since a common origin, or None for a cell without a time.
 
-    ``said`` is the unit or date order that the user gave, one of ``SAYS``. The column's ``name`` may contain
+    ``said`` is the unit or date order in ``failures.trace_times``. The column's ``name`` may contain
     a unit. Raises ScheduleError, whose message begins with the line.
     """
     if cells and cells[0][1].lower() in (*UNITS, *UNIT_SIGNS):  # a row of units below the names

@@ -468,7 +468,7 @@ class FingerprintDevice:
         other = FingerprintDevice(self.replica, position, self.shared, self.lineage)
         other.step, other.state, other.slow, other.speed = self.step, state, self.slow, self.speed
         for own, its in ((self.hbm, other.hbm), (self.host, other.host)):
-            its.used, its.peak = own.used, own.peak
+            its.used = own.used
         other.compute.free, other.copy.free = self.compute.free, self.copy.free
         return other
 

@@ -24,11 +24,11 @@ class OutOfMemory(Exception):
 class Memory:
     """Counts the bytes in use in a device's or a host's memory, against a limit."""
 
-    __slots__ = ("where", "limit", "used", "peak")
+    __slots__ = ("where", "limit", "used")
 
     def __init__(self, where: str, limit: int) -> None:
         self.where, self.limit = where, limit
-        self.used = self.peak = 0
+        self.used = 0
 
     def take(self, name: str, size: int) -> None:
         """Allocate ``size`` bytes for the buffer ``name``. Raises OutOfMemory if fewer are left."""
@@ -36,8 +36,6 @@ class Memory:
         if used > self.limit:
             raise OutOfMemory(self.where, name, size, self.used, self.limit)
         self.used = used
-        if used > self.peak:
-            self.peak = used
 
     def give(self, size: int) -> None:
         assert size <= self.used, "more memory given back than was taken"

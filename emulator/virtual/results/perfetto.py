@@ -47,7 +47,6 @@ class TraceWriter:
         self._pending: list[bytes] = []
         self._first = True
         self._ends: dict[tuple[int, str], list[float]] = {}  # when each lane of a name is free again
-        self.events = 0
         self._process(JOB, "job")
         for replica in range(replicas):
             self._process(replica, f"replica {replica}")
@@ -119,7 +118,6 @@ class TraceWriter:
         return lane
 
     def _put(self, event: dict[str, Any]) -> None:
-        self.events += 1
         self._pending.append(_encode(event))
         if len(self._pending) >= FLUSH_EVENTS:
             self._flush()

@@ -180,11 +180,11 @@ def test_a_state_too_large_for_the_device_is_refused_at_the_start():
         _device(memory=msgspec.structs.replace(MEMORY, hbm=250))
 
 
-def test_memory_accounting_records_its_peak():
+def test_no_more_memory_is_given_back_than_was_taken():
     memory = Memory("hbm", 10)
     memory.take("a", 7)
     memory.give(7)
-    assert (memory.used, memory.peak) == (0, 7)
+    assert memory.used == 0
     with pytest.raises(AssertionError):
         memory.give(1)
 
