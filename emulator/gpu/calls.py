@@ -27,7 +27,7 @@ class Call(msgspec.Struct, gc=False):
 
 
 def signature(
-    args: tuple[Any, ...], kwargs: dict[str, Any], with_floats: bool
+    args: Sequence[Any], kwargs: dict[str, Any], with_floats: bool
 ) -> tuple[tuple[Any, ...], list[Tensor]]:
     """Return a cache key with all that the shapes of a call's results depend on, and its tensors in order."""
     key: list[Any] = [get_default_dtype(), *kwargs]

@@ -14,18 +14,20 @@ from .streams import Action, Stream
 from .timing.work import Work
 
 MAX_PLANS = 1 << 14
-_KEY_GUARD = key_guard()
+_KEY_GUARD = key_guard()  # It is slow, so it surrounds only the calls of other operators.
 
 
 def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking: bool = False) -> Tensor:
     """Run ``target.copy_(source)``. The host waits for a copy to pageable memory, and for any copy to or from
     the host that is not ``non_blocking``."""
-    with machine.lock, DisableTorchFunction(), _KEY_GUARD:
+    with machine.lock, DisableTorchFunction():
         if not isinstance(source, Tensor):
-            return target.fill_(source)
+            with _KEY_GUARD:
+                return target.fill_(source)
         written, read = layout_of(target), layout_of(source)
         if read.shape != written.shape:
-            read = layout_of(source := source.expand(written.shape))
+            with _KEY_GUARD:
+                read = layout_of(source := source.expand(written.shape))
         if not written.nbytes:
             return target
         if source.data_ptr() != target.data_ptr() or read.strides != written.strides:
@@ -39,11 +41,17 @@ def copy(machine: Machine, target: Tensor, source: Tensor | float, non_blocking:
             other = machine.backend.current_stream(written.device.index)
             _order(machine, other, stream)
         machine.enqueue("copy_", stream, accesses, work)
-        if action := _action(machine, into, out_of):
-            machine.submit(stream, action)
+        if written.is_inexact and into.block is not None and not into.has_values:
+            machine.skipped += 1
+            into.block.constant = None
+        else:
+            with _KEY_GUARD:
+                if action := _action(machine, into, out_of):
+                    machine.submit(stream, action)
         if machine.tracks_elements and not (into.has_values and out_of.has_values):
-            for action in tracking.follow_copy(machine, into, out_of):
-                machine.submit(stream, action)
+            with _KEY_GUARD:
+                for action in tracking.follow_copy(machine, into, out_of):
+                    machine.submit(stream, action)
         if other != stream:
             _order(machine, stream, other)
         if work.kind == "host_copy":
@@ -88,7 +96,7 @@ def _action(machine: Machine, into: Access, out_of: Access) -> Action | None:
         source = host_view(out_of.tensor) if out_of.has_values else placeholders.uniform(out_of)
         constant = source[(0,) * source.ndim].to(into.tensor.dtype).item()
     if into.block is not None and not keeps:
-        into.block.constant = None if into.layout.is_inexact else constant
+        into.block.constant = constant
         return None
     if not into.tensor.is_cuda and into.tensor.nbytes > machine.compute_bytes and not constant:
         return into.tensor.zero_  # which returns its pages to the system

@@ -25,7 +25,7 @@ from torch import Tensor
 from torch._C import DisableTorchFunction
 from torch.utils.flop_counter import flop_registry
 
-from . import placeholders, refusals, tracking, workloads
+from . import placeholders, refusals, repeats, tracking, workloads
 from .calls import Call, leaves, map_tensors, signature
 from .cpu_kernels import cpu_kernel, meta_kernel
 from .layouts import Layout, layout_of
@@ -33,6 +33,7 @@ from .machine import (
     INDEX_TYPES,
     Access,
     Machine,
+    PlainTorch,
     Unsupported,
     Use,
     host_view,
@@ -50,7 +51,8 @@ MAX_SIGNATURES = 2048  # cached for each operator
 TAKES_HOST_TENSORS = re.compile(r"index$|_index_put_impl_|_ctc_loss|_scaled_dot|bernoulli_")
 FLOATS_DECIDE_SHAPES = re.compile(r"range|upsample")
 KEEPS_A_CONSTANT = re.compile(r"(all|any|a?max|a?min|fill_|zero_|cat|tril|triu|flip|roll)$")
-FILLS = ("fill_", "zero_", "normal_", "uniform_")
+CONSTANT_FILLS = ("fill_", "zero_")
+FILLS = (*CONSTANT_FILLS, "normal_", "uniform_")
 FUSED_OPTIMIZERS = ("_fused_adam_", "_fused_adamw_", "_fused_sgd_", "_fused_adagrad_")
 ELEMENTWISE = ("fill_", "zero_", "masked_fill_", *FUSED_OPTIMIZERS)  # although torch has not tagged them so
 GIVES_INDICES = re.compile(r"(topk|sort|multinomial)$")
@@ -58,6 +60,7 @@ CHOOSES = ("topk", "argmax", "max")  # A router chooses its experts with one of 
 MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
 NUMBERS = (bool, int, float, complex)
 _HAS_VALUES = attrgetter("has_values")
+_IS_EXACT = attrgetter("exact")
 
 
 class Shapes(msgspec.Struct):
@@ -73,6 +76,8 @@ class Shapes(msgspec.Struct):
     has_variants: whether torch's settings, such as TF32, can change the kind of ``work``
     is_flat:      whether ``result`` holds nothing but ``made``
     has_indices:  whether the kernel asserts that an argument is in a range
+    is_plain:     whether the call needs no action if its results have no values
+    may_repeat:   whether it is small, and its results follow from its arguments alone (``repeats.py``)
     """
 
     result: Any
@@ -85,6 +90,8 @@ class Shapes(msgspec.Struct):
     has_variants: bool
     is_flat: bool
     has_indices: bool = False
+    is_plain: bool = False
+    may_repeat: bool = False
 
 
 class Plan(msgspec.Struct):
@@ -137,10 +144,13 @@ class Kernel:
 
     def run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         machine, call = self._machine, Call(args, kwargs)
-        with machine.lock, DisableTorchFunction(), self._key_guard:
+        # ``_key_guard`` is slow, and is needed only around other operators. Most calls run none.
+        with machine.lock, DisableTorchFunction():
             key, tensors = signature(args, kwargs, self._with_floats)
             if (plan := self._plans.get(key)) is None:
-                if (usual := self._usual(args)) is not args:
+                with PlainTorch():
+                    usual = self._usual(args)
+                if usual is not args:
                     return self.run(usual, kwargs)
                 plan = self._new_plan(key, call)
             stream = machine.backend.current_stream(plan.device)
@@ -148,15 +158,17 @@ class Kernel:
                 refusals.check_numbers(self._name, self._named(call))
             for target, source, same_is_safe in plan.apart:
                 refusals.check_overlap(tensors[target], tensors[source], same_is_safe)
-            if shapes := plan.shapes or self._find_shapes(plan, call, tensors):
+            if (shapes := plan.shapes) is None:
+                with PlainTorch():
+                    if (shapes := self._find_shapes(plan, call, tensors)) is None:
+                        result = self._run_at_once(call, stream)
+            if shapes is not None:
                 if (outer := machine.caller) is None:
                     machine.caller = Caller(frame := sys._getframe(1), program_place(frame))
                 try:
                     result = self._launch(call, tensors, plan, shapes, stream)
                 finally:
                     machine.caller = outer
-            else:
-                result = self._run_at_once(call, stream)
         return self._returned(self._named(call) if self._has_out else args) if self._returned else result
 
     def _usual(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -176,7 +188,8 @@ class Kernel:
     def _launch(self, call: Call, tensors: list[Tensor], plan: Plan, shapes: Shapes, stream: Stream) -> Any:
         machine, given = self._machine, len(tensors)
         if shapes.resized:
-            _resize(tensors, plan, shapes)
+            with self._key_guard:
+                _resize(tensors, plan, shapes)
         for layout in shapes.made:
             tensors.append(layout.empty())
         if type(result := shapes.result) is Tensor:
@@ -184,36 +197,55 @@ class Kernel:
         elif result is not None:
             result = _replaced(result, iter(tensors[given:]))
         accesses = machine.accesses(tensors, shapes.uses)
-        computable = self._is_computable and all(map(_HAS_VALUES, accesses))
+        outputs = accesses[len(plan.read) :]
         if (work := shapes.work).flops:  # A CUDA graph adds its operations to the machine's at each replay.
             (machine.capturing(stream) or machine).flops += work.flops
-        actions = [*self._index_checks(call)] if shapes.has_indices else []
-        if self._chooses and self._routes(self._named(call), accesses):
-            machine.skipped += 1
-            actions.append(self._route(self._named(call), accesses))
-        elif computable:
-            machine.computed += 1
-            # The CPU's kernel may resize an ``out`` argument.
-            views = map(_own_view if self._has_out else _argument, tensors, shapes.layouts)
-            on_cpu = call.on("cpu", partial(next, views))
-            targets = [*views] if shapes.is_flat else leaves(_replaced(result, views))
-            actions.append(partial(self._compute, on_cpu, targets, self._seeds(call, stream)))
-        else:
-            machine.skipped += 1
-            machine.on_skip(self._name)
-            actions += self._skip(call, accesses[len(plan.read) :])
-        machine.count_flops(shapes.model_flops)
         if shapes.has_variants:
             work = workloads.as_configured(work, machine.model)
-        machine.enqueue(self._name, stream, accesses, work)
-        if not plan.read and self._name in ("fill_", "zero_"):  # It forgets what the block held before.
-            _mark_exact(accesses[0])
-        if actions:
-            machine.submit(stream, partial(_run_all, actions) if len(actions) > 1 else actions[0])
-        if machine.tracks_elements and not computable and tracking.is_wanted(machine, accesses):
-            for action in self._follow(call, _written(accesses)):
-                machine.submit(stream, action)
+        is_followed = machine.tracks_elements and tracking.is_wanted(machine, accesses)
+        if shapes.is_plain and not (is_followed or any(map(_HAS_VALUES, outputs))):
+            self._skip(call, outputs)
+            machine.count_flops(shapes.model_flops)
+            machine.enqueue(self._name, stream, accesses, work)
+            return result
+        with self._key_guard:
+            computable = self._is_computable and all(map(_HAS_VALUES, accesses))
+            actions = [*self._index_checks(call)] if shapes.has_indices else []
+            if self._chooses and self._routes(self._named(call), accesses):
+                machine.skipped += 1
+                actions.append(self._route(self._named(call), accesses))
+            elif computable:
+                is_repeated = shapes.may_repeat and not all(map(_IS_EXACT, accesses[:given]))
+                actions.append(self._computation(call, tensors, shapes, result, stream, is_repeated))
+            else:
+                actions += self._skip(call, outputs)
+            machine.count_flops(shapes.model_flops)
+            machine.enqueue(self._name, stream, accesses, work)
+            if not plan.read and self._name in CONSTANT_FILLS:  # It forgets what the block held before.
+                _mark_exact(accesses[0])
+            if actions:
+                machine.submit(stream, partial(_run_all, actions) if len(actions) > 1 else actions[0])
+            if is_followed and not computable:
+                for action in self._follow(call, _written(accesses)):
+                    machine.submit(stream, action)
         return result
+
+    def _computation(
+        self, call: Call, tensors: list[Tensor], shapes: Shapes, result: Any, stream: Stream, may_repeat: bool
+    ) -> Action:
+        """Return the action that computes a call on the CPU."""
+        self._machine.computed += 1
+        # The CPU's kernel may resize an ``out`` argument.
+        views = list(map(_own_view if self._has_out else _argument, tensors, shapes.layouts))
+        unused = iter(views)
+        on_cpu = call.on("cpu", partial(next, unused))
+        targets = [*unused] if shapes.is_flat else leaves(_replaced(result, unused))
+        compute = partial(self._compute, on_cpu, targets, self._seeds(call, stream))
+        if not may_repeat:
+            return compute
+        key = self, signature(call.args, call.kwargs, with_floats=True)[0]
+        given = len(views) - len(shapes.made)
+        return partial(self._machine.repeats.run, key, compute, views, shapes.layouts, given)
 
     def _follow(self, call: Call, targets: list[Tensor]) -> Iterator[Action]:
         """Yield the actions that compute the tracked elements of a skipped call, and its small results."""
@@ -308,6 +340,11 @@ class Kernel:
         if self._cpu is not None and not self._random:
             refusals.check_types_on_cpu(self._op, self._cpu, call)
         shapes.has_indices = any(refusals.index_ranges(self._op, named))
+        written = [layout for _, layout, writes, _ in shapes.uses if writes]
+        has_actions = shapes.has_indices or self._chooses or self._name in CONSTANT_FILLS
+        shapes.is_plain = bool(written) and not has_actions and all(each.is_inexact for each in written)
+        is_pure = not (self._random or self._written or self._foreign)
+        shapes.may_repeat = is_pure and repeats.can_keep(shapes.layouts)
         machine = self._machine
         if workloads.PACKED_ATTENTION.match(self._name):
             machine.substitute("varlen_attn", workloads.HOW_PACKED)
@@ -460,6 +497,8 @@ class Kernel:
     def _skip(self, call: Call, outputs: list[Access]) -> list[Action]:
         """Return the functions that fill the call's outputs with placeholders instead of computing them.
         A tensor that is updated in place keeps its values."""
+        self._machine.skipped += 1
+        self._machine.on_skip(self._name)
         fills: list[Action] = []
         for output in outputs:
             if (block := output.block) is None:

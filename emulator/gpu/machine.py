@@ -26,6 +26,7 @@ from .models import EXPERT_SKEW, Model, allowance_bytes, visible_gpus
 from .origins import Caller, in_backward, origin
 from .places import program_place
 from .races import Operation, Race
+from .repeats import Repeats
 from .streams import Action, Clock, Stream, Streams, join
 from .timing import recording
 from .timing.recording import MAX_DEVICES
@@ -167,7 +168,7 @@ class Machine:
         self.on_race: Callable[[Race], object] = lambda race: None
         self.on_folded_peer: Callable[[list[int]], object] = lambda ranks: None
         self.on_substitute: Callable[[str, str], object] = lambda part, instead: None
-        self.on_skip: Callable[[str], object] = lambda name: None
+        self.on_skip: Callable[[str], object] = bool  # a lambda would cost each kernel a frame
         self._substitutes: set[tuple[str, str]] = set()
         self.user_pid = 0  # the process that has initialized CUDA
         self._pid = os.getpid()  # Each allocation needs it, and a system call is slow.
@@ -184,6 +185,7 @@ class Machine:
         self.world_rank = 0
         self.usual_peak_bytes = 0
         self.trend = Trend()
+        self.repeats = Repeats()
         self._warned: set[str] = set()
         self.in_flight = WeakSet[InFlight]()
         self.fault: Action | None = None

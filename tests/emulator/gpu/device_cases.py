@@ -22,6 +22,7 @@ from torch.testing import assert_close
 from emulator.dry_run.deepspeed_adam import multi_tensor_adam
 from emulator.gpu import install
 from emulator.gpu.compilers import note_uncompiled
+from emulator.gpu.kernel import Kernel
 from emulator.gpu.machine import Unsupported
 from emulator.gpu.models import GIB, MIB
 from emulator.gpu.streams import Streams
@@ -209,6 +210,19 @@ def case_a_repeated_operator_follows_the_types_and_lists_of_its_own_call():
     mask = torch.tensor([[True, False, True], [False, True, True]])
     for call in calls * 2:
         assert_close(call(mask.cuda()).cpu(), call(mask))
+
+
+def case_a_computation_on_placeholders_is_reused_only_for_the_same_bytes_and_numbers():
+    computed, compute = [], Kernel._compute
+    Kernel._compute = lambda self, *args: computed.append(self._name) or compute(self, *args)
+    scores = torch.empty(64, 8, MIB, device="cuda").mean(-1)
+    calls = (lambda x: x.softmax(0), lambda x: x.softmax(1), lambda x: x * 0.5, lambda x: x * 0.25)
+    for _ in range(2):
+        for call in (*calls, lambda x: x.T.sort(1)[1]) * 3:
+            assert_close(call(scores).cpu(), call(scores.cpu()), rtol=0, atol=0)
+        scores[-1, -1].sub_(1)
+    assert [computed.count(name) for name in ("_softmax", "mul", "sort")] == [4, 4, 2]
+    assert not torch.equal(scores.sigmoid().bernoulli(), scores.sigmoid().bernoulli())
 
 
 def case_a_rank_can_send_to_itself():
