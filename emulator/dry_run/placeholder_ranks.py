@@ -306,6 +306,9 @@ def _announce_model(journal: EventJournal) -> None:
 def main() -> None:
     """Run the placeholder ranks that the parent describes on standard input, until the job is over."""
     raise_file_limit()
+    # Otherwise each message would preempt its sender, and the ranks' data would leave the processor's cache.
+    with contextlib.suppress(OSError):  # a sandbox may refuse it
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     vars(connection)["BUFFER"] = 512  # it grows when it must
     # The kernel sends probes in bursts. Those of half a million sockets overflow its queue, and it then
     # closes healthy connections. The ranks with the script still notice a host that vanishes.
