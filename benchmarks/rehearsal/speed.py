@@ -2,7 +2,7 @@
 
     python -m benchmarks.rehearsal.speed [--write]
 
-It takes about two minutes. With ``--write`` it also renews the table of ``speed.md``.
+It takes about three minutes. With ``--write`` it also renews the table of ``speed.md``.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from benchmarks.pages import machine, markdown, write_measured
 
 SCRIPT = Path(__file__).with_name("speed_script.py")
 WAYS = {"mock": "mock GPUs", "meta": "meta device", "fake": "fake tensors", "tiny": "tiny real tensors"}
-DRY_RUN = "-m fthsdp run --mock-gpu h100:8 --fold --memory-gib 500 --".split()
+ONE_RANK, TWO_RANKS = "h100:1", "h100:8 --fold"
 
 
-def step_seconds(way: str) -> dict[str, float]:
+def step_seconds(way: str, gpus: str = ONE_RANK) -> dict[str, float]:
     """Return the CPU time of a step, by model."""
-    command = [sys.executable, *(DRY_RUN if way == "mock" else ()), str(SCRIPT), way]
+    dry_run = f"-m fthsdp run --mock-gpu {gpus} --memory-gib 500 --".split()
+    command = [sys.executable, *(dry_run if way == "mock" else ()), str(SCRIPT), way]
     with tempfile.TemporaryDirectory() as folder:
         ran = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     if ran.returncode:
@@ -32,11 +33,13 @@ def step_seconds(way: str) -> dict[str, float]:
 
 def main() -> None:
     seconds = {way: step_seconds(way) for way in WAYS}
-    lines = [
-        [model, *(f"{seconds[way][model]:.3f}" for way in WAYS), f"{mock / seconds['meta'][model]:.2f}"]
-        for model, mock in seconds["mock"].items()
-    ]
-    text = f"{markdown(['model', *WAYS.values(), 'mock / meta'], lines)}\n\nThis is {machine()}."
+    with_peer = step_seconds("mock", TWO_RANKS)
+    lines = []
+    for model, meta in seconds["meta"].items():
+        ratios = (f"{mock[model] / meta:.2f}" for mock in (seconds["mock"], with_peer))
+        lines.append([model, *(f"{seconds[way][model]:.3f}" for way in WAYS), *ratios])
+    headings = ["model", *WAYS.values(), "mock / meta", "with two ranks"]
+    text = f"{markdown(headings, lines)}\n\nThis is {machine()}."
     print(text)
     if "--write" in sys.argv:
         write_measured(Path(__file__).with_suffix(".md"), text)

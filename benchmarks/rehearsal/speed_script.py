@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import os
 import sys
 import time
 from types import SimpleNamespace
@@ -24,7 +25,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 DEVICES = {"mock": "cuda", "meta": "meta", "fake": "cpu", "tiny": "cpu"}
 RANKS = 8
-STEPS = 3  # The first fills the caches, and is not timed.
+STEPS = 4  # The first fills the caches, and is not timed.
 MICROBATCHES = 2
 LAYERS = 8
 _library: Any = transformers
@@ -81,8 +82,11 @@ def step_seconds(trained: Trained, mesh: DeviceMesh | None) -> float:
 def main(way: str) -> None:
     torch.set_num_threads(1)
     torch.set_default_dtype(torch.bfloat16)
-    if way == "mock":
+    if way == "mock" and "RANK" in os.environ:
         dist.init_process_group("nccl")
+    elif way == "mock":  # This rank stands for all, as it does with the fake group.
+        os.environ["FTHSDP_REAL_RANKS"] = "0"
+        dist.init_process_group("nccl", rank=0, world_size=RANKS, store=dist.HashStore())
     else:
         dist.init_process_group("fake", rank=0, world_size=RANKS, store=FakeStore())
     if way == "meta":  # FSDP2 refuses this device, and needs a module with its streams.

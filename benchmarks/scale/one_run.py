@@ -3,7 +3,7 @@
     python -m benchmarks.scale.one_run sizes
 
 sizes   1,024 and 8,192 ranks on four nodes, through three drawn faults
-pairs   the README's command in this checkout and in --other, in turns, with three seeds
+pairs   the README's command in this checkout and in --other, in turns, with --seeds seeds
 slurm   the same job under a real Slurm, on three hosts made of network namespaces; needs root
 ray     the same under a real Ray, whose hosts have one CPU each
 """
@@ -23,10 +23,11 @@ from typing import NamedTuple
 
 import psutil
 
-from benchmarks.pages import write_measured
+from benchmarks.pages import machine, write_measured
 from emulator.dry_run.faults import SCHEDULE
 
-SCRIPT = Path(__file__).parents[2] / "examples/at_scale.py"
+CHECKOUT = Path(__file__).parents[2]
+SCRIPT = CHECKOUT / "examples/at_scale.py"
 SAMPLE_S = 3.0
 SAMPLING_SHARE = 0.02  # of a core, at most
 
@@ -62,15 +63,16 @@ def measure(out: Path, ranks: int, faults: int, seed: int) -> Run:
     return measured(command_for(folder, ranks, f"--random-faults={faults}", f"--seed={seed}"), folder)
 
 
-def measured(command: list[str], folder: Path) -> Run:
-    """Run ``command``, a dry run whose results go into ``folder``."""
+def measured(command: list[str], folder: Path, checkout: Path = CHECKOUT) -> Run:
+    """Run ``command``, a dry run whose results go into ``folder``, with the source of ``checkout``."""
+    variables = os.environ | {"PYTHONPATH": str(checkout)}
     before = os.times()
     peak_bytes = light_bytes = kernel_bytes = 0
     slab_bytes = psutil.virtual_memory().slab
     light_cpu_s: dict[psutil.Process, float] = {}
     with (
         folder.with_suffix(".txt").open("wb") as log,
-        subprocess.Popen(command, stdout=log, stderr=log) as run,
+        subprocess.Popen(command, stdout=log, stderr=log, env=variables) as run,
     ):
         top = psutil.Process(run.pid)
         while run.poll() is None:
@@ -122,22 +124,25 @@ def sizes(options: argparse.Namespace) -> str:
 
 def pairs(options: argparse.Namespace) -> str:
     """Return the times of both checkouts, each with its own example and with the mock already compiled."""
-    rows = ["| seed | faults | the other checkout | this one | ratio |", "|---" * 5 + "|"]
+    rows = [
+        "| seed | faults | time | CPU time | of placeholder ranks | time / the other's |",
+        "|---" * 6 + "|",
+    ]
     os.chdir(options.out)  # or "python -m" would import the working folder's source
-    for seed in range(options.seed, options.seed + 3):
+    for seed in range(options.seed, options.seed + options.seeds):
         runs = {}
         for name in ("other", "this")[:: -1 if seed % 2 else 1]:
             folder = options.out / f"{name}-{seed}"
             command = command_for(folder, 2048, "--random-faults=2", f"--seed={seed}")
-            if name == "other":
-                command[0] = str(options.other / ".venv/bin/python")
-                command[-1] = str(options.other / "examples" / SCRIPT.name)
-            runs[name] = measured(command, folder)
+            checkout = options.other if name == "other" else CHECKOUT
+            command[-1] = str(checkout / "examples" / SCRIPT.name)
+            runs[name] = measured(command, folder, checkout)
         other, this = runs["other"], runs["this"]
         assert not (other.status or this.status), f"a run has failed; see {options.out}"
-        times = f"{other.wall_s:.0f} s | {this.wall_s:.0f} s | {this.wall_s / other.wall_s:.2f}"
-        rows.append(f"| {seed} | {this.faults} | {times} |")
-    return "\n".join(rows)
+        assert other.faults == this.faults, f"the faults differ; see {options.out}"
+        times = f"{this.wall_s:.1f} s | {this.cpu_s:.0f} s | {this.light_cpu_s:.0f} s"
+        rows.append(f"| {seed} | {this.faults} | {times} | {this.wall_s / other.wall_s:.2f} |")
+    return "\n".join((*rows, "", f"This is {machine()}."))
 
 
 def on_hosts(options: argparse.Namespace) -> str:
@@ -189,16 +194,19 @@ def main() -> None:
     parser.add_argument("part", choices=parts)
     parser.add_argument("--ranks", type=int, action="append", help="of the whole job")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--other", type=Path, help="for pairs: a checkout with its own .venv")
+    parser.add_argument("--other", type=Path, help="for pairs: a checkout that has run a dry run before")
+    parser.add_argument("--seeds", type=int, default=3, help="for pairs")
     parser.add_argument("--slowdown", type=float, default=32, help="on hosts, which share the cores")
-    parser.add_argument("--write", action="store_true", help="for sizes: put the result into one_run.md")
+    parser.add_argument(
+        "--write", action="store_true", help="for sizes and pairs: put the result into one_run.md"
+    )
     options = parser.parse_args()
     if options.part == "pairs" and not (options.other and options.other.is_absolute()):
         parser.error("pairs needs --other, with the absolute path of a checkout")
     options.out = Path(tempfile.mkdtemp(prefix=time.strftime("one-run-%H%M-")))
     print(f"the runs are in {options.out}", flush=True)
     print(text := parts[options.part](options))
-    if options.write and options.part == "sizes":
+    if options.write and options.part in ("sizes", "pairs"):
         write_measured(Path(__file__).with_suffix(".md"), text, options.part)
 
 
