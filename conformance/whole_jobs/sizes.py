@@ -32,7 +32,7 @@ LOWERED: Final[dict[str, dict[str, float]]] = {
     "train.feeds.loader_state": {"_SNAPSHOT_EVERY": 3},
     "train.loop._gradient_checks": {"WHOLE_ELEMENTS": 128},
     "train.loop.gradients": {"CHEAP_ELEMENTS": 0, "HEAP_BYTES": 768},
-    "train.model._device_checksums": {"LEAST_BYTES": 768, "ROW_WORDS": 47, "PIECE_BYTES": 4 * 47 * 3},
+    "train.model.device_checksums": {"LEAST_BYTES": 768, "ROW_WORDS": 47, "PIECE_BYTES": 4 * 47 * 3},
     "train.model.accelerator": {"NORM_ELEMENTS": 200},
     "train.model.bucket_groups": {"PLAIN_BYTES": 256},
     "train.model.replica_collectives": {"FEW_RANKS": 1},

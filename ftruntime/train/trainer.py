@@ -64,7 +64,7 @@ class Trainer(Job):
     buffers:           Patterns of buffer names, each with ``mean``, ``sum``, ``constant`` or ``local``.
     before_update:     Is called with the ``Update`` when the parameters have their summed, clipped gradients.
     after_update:      Is called after optimizer and scheduler. Both hooks may change the state, but must make
-                       the same change in every replica. If one only logs, the job saves after its error.
+                       the same change in every replica. If logging under ``is_main`` fails, the job saves.
     save_every:        The number of steps between checkpoints. By default, a launched job saves every 10
                        minutes (``save_minutes`` in ``config``).
     save_last:         Whether the last step is saved. By default it is, if the job has a folder of

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from ftruntime.driver.compute_memory import OnHost
-from ftruntime.train.model._device_checksums import ROW_WORDS, checksums_of
 from ftruntime.train.model.accelerator import as_tensor, place_of
+from ftruntime.train.model.device_checksums import ROW_WORDS, checksums_of
 
 
 def test_a_state_on_a_gpu_is_copied_to_pinned_memory_and_back(gpu):

@@ -2,8 +2,6 @@
 
 Such gradients need one loss scale at all ranks (``loss_scale``). So the first step that has had an exchange
 with per-rank scales is computed again, and the process then keeps a common scale. Usually it is the warm-up.
-
-Torch counts the collectives of each process group, but NCCL's count leaves out point-to-point messages.
 """
 
 from __future__ import annotations
@@ -15,14 +13,13 @@ from typing import Any
 import torch.distributed as dist
 
 from ftruntime.observe import inform
-from ftruntime.observe.activity import CHECKPOINT_GROUP
 from ftruntime.train._torch_patches import before_send
 from ftruntime.train.model.layout import ReplicaLayout
-from ftruntime.train.model.replica_collectives import largest
+from ftruntime.train.model.replica_collectives import collectives_so_far, largest, script_groups
 
 
 class PassCollectives:
-    """Watches all process groups but that of the checkpoints, which another thread uses at any time.
+    """Watches the script's process groups.
 
     is_found:  whether a pass of this rank has had a collective; after ``agree``, whether any rank's has
     """
@@ -53,21 +50,11 @@ class PassCollectives:
         self.is_found = self.is_found or group in self._groups()
 
     def _groups(self) -> list[Any]:
-        return [
-            group
-            for group, ranks in list(dist.distributed_c10d._world.pg_group_ranks.items())
-            if isinstance(group, dist.ProcessGroup)
-            and not self._alike.issuperset(ranks)
-            and group.group_desc != CHECKPOINT_GROUP
-        ]
+        return script_groups(self._alike)
 
     def _count(self) -> int | None:
-        """Return the number of the script's collectives so far, or None if a back end does not count."""
-        try:
-            total: int = sum(group._get_sequence_number_for_group() for group in self._groups())
-        except RuntimeError:
-            return None
-        return total - self._ignored
+        total = collectives_so_far(self._groups())
+        return None if total is None else total - self._ignored
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:

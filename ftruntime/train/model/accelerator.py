@@ -30,7 +30,7 @@ from ftruntime.system.threads import choose_device
 
 from ._broken_driver import require_working_driver
 from ._cuda_queue import CudaQueue
-from ._device_checksums import checksums_of
+from .device_checksums import checksums_of
 from .pinned_memory import pinned
 
 NORM_ELEMENTS: Final = 1 << 24  # summed in float32, as torch's own clipping does

@@ -12,11 +12,13 @@ import hashlib
 import operator
 import pickle
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
+
+from ftruntime.observe.activity import CHECKPOINT_GROUP
 
 T = TypeVar("T")
 FEW_RANKS: Final = 16  # for so few, one gather is the cheapest way
@@ -122,6 +124,28 @@ def largest_each(*own: int) -> list[int]:
     values = torch.tensor(own, dtype=torch.int64, device=_device(None))
     dist.all_reduce(values, dist.ReduceOp.MAX)
     return values.tolist()
+
+
+def script_groups(beyond: Set[int] = frozenset()) -> list[Any]:
+    """Return this rank's process groups that have another rank, outside ``beyond``. That of the checkpoints
+    is left out, since another thread uses it at any time."""
+    return [
+        group
+        for group, ranks in list(dist.distributed_c10d._world.pg_group_ranks.items())
+        if isinstance(group, dist.ProcessGroup)
+        and len(ranks) > 1
+        and not beyond >= ranks.keys()
+        and group.group_desc != CHECKPOINT_GROUP
+    ]
+
+
+def collectives_so_far(groups: list[Any]) -> int | None:
+    """Return how many collectives this rank has begun in ``groups``, or None if a back end does not count.
+    NCCL's count leaves out point-to-point messages."""
+    try:
+        return int(sum(group._get_sequence_number_for_group() for group in groups))
+    except RuntimeError:
+        return None
 
 
 def is_quick_on_host() -> bool:

@@ -1,21 +1,21 @@
 """Holds an error of an update hook, such as a tracker's, so that the update ends and its state can be saved.
 
-The rest of that call is skipped, and might have changed the state. So an error is held only if what this
-process has seen says otherwise. If not, it is raised at once, and the state is not saved.
+The rest of the failed call might have changed the state. But a hook must make the same change at all ranks,
+and logs only at the main one. So the plain values of the state are put back, and the hook is called again as
+at another rank. The error is held if that call returns. Otherwise it is raised, and the state is not saved.
 
-    an error is held if                                      or else this would be wrong
-    -------------------------------------------------------  ---------------------------------------------
-    no call of the hook has written to a tensor              weights that are swapped for an evaluation
-    each call has changed the same plain values, or none     a counter that is raised after the logging
-    one call has returned                                    the same, in the first step after a restart
-    a hook has changed each object of ``state=``             an average that is updated every 100 steps
+    the error is also raised if               or else this would be wrong
+    ----------------------------------------  ---------------------------------------------------------
+    the failed call has written to a tensor   weights that are swapped for an evaluation
+    the failed call has begun a collective    the other ranks would not take part a second time
+    the second call changes a tensor          the first may have done so too, unseen, through ``.data``
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from dataclasses import dataclass
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -23,70 +23,65 @@ from torch import Tensor
 from ftruntime.health.failure_record import is_debugger_quit, mark_hook_error
 from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.tensor_memory import local
+from ftruntime.train.model.device_checksums import checksums_of
+from ftruntime.train.model.replica_collectives import collectives_so_far, script_groups
+from ftruntime.train.model.tensor_memory import bytes_of, inner_tensors, local
 from ftruntime.train.update import Update, UpdateHook
 
 from .plain_values import unpack
-from .state_sample import StateSampler, stride_of
+from .seeds import saved_random_state
+from .state_sample import StateSampler
 from .training_state import State
 
-Key = tuple[Any, ...]  # an object's name, and the keys that lead to one of its values
+REPEATS: Final = 2  # a hook that closes its tracker when it is no longer at the main rank may fail once more
 
 
 class _Look(NamedTuple):
-    """Shows the state at one moment. Versions miss a write through ``.data``, which ``samples`` show."""
+    """Shows the state at one moment.
+
+    versions:  of all tensors, with their addresses
+    samples:   of the weights, since versions miss a write through ``.data``
+    values:    the plain values of each object
+    """
 
     versions: object
-    objects: dict[str, tuple[bytes, object]]
     samples: list[Tensor]
-
-
-@dataclass
-class _History:
-    """What the calls of one hook have done. ``differs`` is on the device, so that no step waits for it."""
-
-    calls: int = 0
-    is_unsafe: bool = False
-    keys: frozenset[Key] = frozenset()
-    differs: Tensor | None = None
+    values: list[bytes]
+    collectives: int | None
+    restore_draws: Callable[[], None]
 
 
 class HookErrors:
-    """Runs the hooks that may change ``state``, in which the script has the ``objects`` with these names.
+    """Runs the hooks that may change ``state``, which lies on ``device``.
 
-    may_hold:  whether the state could be kept after an error. Otherwise the hooks are not watched
+    may_hold:      whether the state could be kept after an error. Otherwise the hooks are not watched
+    is_repeating:  whether a hook runs again after its error, and so is not at the main rank
     """
 
-    def __init__(self, state: State, sampler: StateSampler, objects: Collection[str]) -> None:
+    def __init__(self, state: State, sampler: StateSampler, device: torch.device) -> None:
         self._state = state
         self._sampler = sampler
-        self._unchanged = set(objects)  # by any hook
-        self._histories: dict[str, _History] = {}
+        self._device = device
+        self._is_watched: dict[str, bool] = {}  # not if its first call writes to tensors, which saves time
         self._error: Exception | None = None
-        self.may_hold = False
+        self.may_hold = self.is_repeating = False
 
     def run(self, name: str, hook: UpdateHook, update: Update) -> None:
         """Call ``hook(update)``, and raise its error unless that can be held."""
-        history = self._histories.setdefault(name, _History())
-        history.calls += 1
-        is_watched = self.may_hold and not history.is_unsafe
-        before = self._look(history) if is_watched else None
+        before = self._look() if self.may_hold and self._is_watched.get(name, True) else None
         try:
             hook(update)
         except Exception as error:
             mark_hook_error(error)
-            if before is None or isinstance(error, ConfigError) or is_debugger_quit(error):
-                raise
-            self._compare(history, before)
-            has_written = history.differs is not None and bool(history.differs)
-            if history.calls == 1 or history.is_unsafe or has_written or self._unchanged:
+            is_final = isinstance(error, ConfigError) or is_debugger_quit(error)
+            if before is None or is_final or not self._repeat(hook, update, before):
                 raise
             if self._error is None:
                 self._error = error
                 say(f"{name} has failed, so the loop ends after step {update.step}: {error!r}")
         else:
-            if before is not None:
-                self._compare(history, before)
+            if before is not None and name not in self._is_watched:
+                self._is_watched[name] = self._look().versions == before.versions
 
     def check(self) -> None:
         """Raise the error that is held, if any is. Call it between two updates."""
@@ -96,39 +91,50 @@ class HookErrors:
             finally:
                 self._error = None  # its traceback refers to the model
 
-    def _look(self, history: _History) -> _Look:
-        grads = self._state.gradients()
-        versions = (
-            self._state.versions(),
-            self._sampler.present_addresses(),
-            [(id(g), g._version) for g in grads],
+    def _repeat(self, hook: UpdateHook, update: Update, before: _Look) -> bool:
+        """Return whether a further call of ``hook`` has left the state that other replicas have."""
+        elsewhere = update._replace(is_main=False)
+        vars(elsewhere).update(vars(update))
+        self.is_repeating = True
+        try:
+            for _ in range(REPEATS):
+                with suppress(Exception):  # the first error is the one to report, also if the GPU has failed
+                    if not self._put_back(before):
+                        return False
+                    checksums = self._checksums()
+                    hook(elsewhere)
+                    return self._checksums() == checksums
+            return False
+        finally:
+            self.is_repeating = False
+
+    def _put_back(self, before: _Look) -> bool:
+        """Undo what a failed call has done since ``before``, and return whether that is possible."""
+        now = self._look()
+        if now.collectives is None or now.collectives != before.collectives:
+            return False
+        if now.versions != before.versions or not all(map(torch.equal, now.samples, before.samples)):
+            return False
+        self._state.accept_writes()  # an object is loaded with its tensors as they were last recorded
+        for one, old, new in zip(self._state.objects, before.values, now.values, strict=True):
+            if old != new:
+                one.load(unpack(old))
+        before.restore_draws()
+        return True
+
+    def _look(self) -> _Look:
+        objects = [one.look() for one in self._state.objects]
+        return _Look(
+            versions=(self._state.versions(), self._sampler.present_addresses(), [v for _, v in objects]),
+            samples=self._sampler.present(),
+            values=[values for values, _ in objects],
+            collectives=collectives_so_far(script_groups()),
+            restore_draws=saved_random_state(self._device),
         )
-        samples = self._sampler.present()
-        if history.calls.bit_count() == 1:  # gradients are new in each step, so their views take too long
-            flat = [local(grad).flatten() for grad in grads if not grad.is_sparse]
-            samples += [one[:: stride_of(len(one))].nan_to_num() for one in flat]
-        return _Look(versions, {one.name: one.look() for one in self._state.objects}, samples)
 
-    def _compare(self, history: _History, before: _Look) -> None:
-        now = self._look(history)
-        keys: set[Key] = set()
-        history.is_unsafe |= now.versions != before.versions
-        for name, (values, versions) in now.objects.items():
-            old_values, old_versions = before.objects[name]
-            if (values, versions) != (old_values, old_versions):
-                self._unchanged.discard(name)
-                history.is_unsafe |= versions != old_versions
-                keys.update(_differences(unpack(old_values), unpack(values), (name,)))
-        history.is_unsafe |= history.calls > 1 and keys != history.keys
-        history.keys = frozenset(keys)
-        for old, new in [] if history.is_unsafe else zip(before.samples, now.samples, strict=True):
-            differs = torch.ne(old, new).any()
-            history.differs = differs if history.differs is None else history.differs | differs
-
-
-def _differences(old: Any, new: Any, key: Key) -> Iterator[Key]:
-    if isinstance(old, dict) and isinstance(new, dict):
-        for name in old.keys() | new.keys():
-            yield from _differences(old.get(name), new.get(name), (*key, name))
-    elif repr(old) != repr(new):  # NaN does not equal itself
-        yield key
+    def _checksums(self) -> list[bytes]:
+        self._state.accept_writes()
+        tensors = [*self._state.live_tensors(), *(t for one in self._state.objects for t in one.originals)]
+        shards = (local(inner) for tensor in tensors for _, inner in inner_tensors(tensor))
+        dense = (shard._values() if shard.is_sparse else shard for shard in shards)
+        return [checksums_of([bytes_of(shard.contiguous())]) for shard in dense if shard.numel()]

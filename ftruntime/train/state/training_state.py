@@ -85,6 +85,7 @@ class State:
         values_bytes: int = 0,
     ) -> None:
         self._optimizers = optimizers
+        self._outside = outside
         self.last_update: list[Any] | None = None
         self.stand_ins: Mapping[str, Callable[[Part], Part]] = {}
         self._buffers = buffers
@@ -234,21 +235,23 @@ class State:
         versions = [part.tensor._version for part in self._params]
         return versions != self._versions or any(one.is_written() for one in self.objects)
 
+    def live_tensors(self) -> list[Tensor]:
+        """Return the tensors and gradients that the model and the optimizers have now, within an update."""
+        groups = self._optimizers.param_groups
+        values: list[Any] = [*(part.tensor for part in self._params), *self._outside]
+        values += [param.grad for param in (*self.param_names, *self._outside)]
+        values += [] if self._buffers is None else self._buffers.live()
+        tables = [*groups, *(table for state in self._optimizers.states for table in state.values())]
+        values += [value for table in tables if isinstance(table, dict) for value in table.values()]
+        return [value for value in values if isinstance(value, Tensor)]
+
     def versions(self) -> object:
         """Return a value that changes with the model and the optimizers, except by writes through ``.data``.
         It does not wait for the device."""
-        tensors = [part.tensor for part in (*self._params, *self.optimizer.parts)]
-        tensors += [] if self._buffers is None else self._buffers.live()
-        groups = self._optimizers.param_groups
-        values = [value for group in groups for key, value in group.items() if key != "params"]
-        tensors += [value for value in values if isinstance(value, Tensor)]
+        values = [value for group in self._optimizers.param_groups for value in group.values()]
         numbers = [repr(value) for value in values if isinstance(value, int | float | tuple)]
-        return [(id(one), one._version) for one in tensors], numbers, list(map(len, self._optimizers.states))
-
-    def gradients(self) -> list[Tensor]:
-        """Return the gradients that the model and the optimizers have now."""
-        outside = (one for group in self._optimizers.param_groups for one in group["params"])
-        return [one.grad for one in (*self.param_names, *outside) if one.grad is not None]
+        tensors = [(id(one), one._version) for one in self.live_tensors()]
+        return tensors, numbers, list(map(len, self._optimizers.states))
 
     def find_write(self) -> str:
         """Return the name of what the step's body has changed, or "". It may wait for the device."""

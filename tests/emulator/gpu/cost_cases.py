@@ -18,7 +18,7 @@ from fthsdp import ConfigError, RandomBatches, Trainer, replica_mesh
 from ftruntime.ftar import backends
 from ftruntime.train._torch_patches import fused_on_shards
 from ftruntime.train.loop import gradients
-from ftruntime.train.model._device_checksums import checksums_of
+from ftruntime.train.model.device_checksums import checksums_of
 
 from .cases import run_cases, sum_as_several_replicas_do
 

@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 
 from fthsdp import Trainer, replica_mesh
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model import _device_checksums
+from ftruntime.train.model import device_checksums
 from ftruntime.train.model.accelerator import OnDevice
 
 moved = []
@@ -24,7 +24,7 @@ def count(owner, name, size):
 
 count(OnDevice, "save", lambda memory, part, *rest: len(part))
 count(OnDevice, "fetch", lambda memory, part, *rest: len(part))
-count(_device_checksums, "_on_host", lambda batch: sum(map(len, batch)))
+count(device_checksums, "_on_host", lambda batch: sum(map(len, batch)))
 ranks = int(os.environ.get("WORLD_SIZE", "1"))
 mesh = replica_mesh() if ranks > 1 else None
 torch.manual_seed(0)

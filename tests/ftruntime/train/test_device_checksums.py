@@ -5,8 +5,8 @@ import random
 import pytest
 import torch
 
-from ftruntime.train.model import _device_checksums
-from ftruntime.train.model._device_checksums import ROW_WORDS, checksums_of
+from ftruntime.train.model import device_checksums
+from ftruntime.train.model.device_checksums import ROW_WORDS, checksums_of
 
 
 def weights():
@@ -18,8 +18,8 @@ def checksum(tensor):
 
 
 def test_any_flipped_bit_changes_the_checksum_of_its_tensor_alone(monkeypatch):
-    monkeypatch.setattr(_device_checksums, "PIECE_BYTES", 4 * ROW_WORDS * 8)
-    monkeypatch.setattr(_device_checksums, "BATCH", 2)
+    monkeypatch.setattr(device_checksums, "PIECE_BYTES", 4 * ROW_WORDS * 8)
+    monkeypatch.setattr(device_checksums, "BATCH", 2)
     parts = [weights().view(torch.uint8)[:size] for size in (3, 70_001, None)]
     before, draw = checksums_of(parts), random.Random(0)
     for number, part in enumerate(parts):
@@ -53,4 +53,4 @@ def test_a_checksum_does_not_depend_on_the_alignment():
 
 def test_the_host_gets_under_a_five_hundredth_of_a_tensor_of_16_mib():
     part = torch.zeros(16 << 20, dtype=torch.uint8)
-    assert len(_device_checksums._reduced(part)) < len(part) / 500
+    assert len(device_checksums._reduced(part)) < len(part) / 500
