@@ -7,6 +7,7 @@ client. A fork cannot change the hash seed, so there is one server per seed.
 from __future__ import annotations
 
 import contextlib
+import gc
 import importlib
 import os
 import signal
@@ -105,6 +106,7 @@ class ForkServers:
 def serve(descriptor: int) -> None:
     """Run the server on the socket ``descriptor`` until it is closed. Only forks that finalize return."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.disable()  # imports leave little garbage, and collections take a third of their time
     fork: Fork
     on_sigterm = None
 
@@ -134,6 +136,7 @@ def serve(descriptor: int) -> None:
 def _enter(fork: Fork) -> None:
     """Make this fork look like a newly started process."""
     os.dup2(2, 1)
+    gc.enable()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if fork.environment is not None:
         os.environ.clear()

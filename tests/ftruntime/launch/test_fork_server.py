@@ -63,6 +63,11 @@ def ask(started, expression):
     return answer
 
 
+def test_a_fork_collects_garbage_although_its_server_does_not(servers):
+    started = start(servers, "1", preload=["gc"], prepare=partial(exec, "import gc; gc.was = gc.isenabled()"))
+    assert ask(started, "(gc := sys.modules['gc']).was, gc.isenabled()") == (False, True)
+
+
 def test_a_fork_has_what_was_asked_for_and_the_signal_handlers_of_a_new_process(servers, tmp_path):
     started = start(
         servers, "1", environment={"A": "b"}, folder=str(tmp_path), path=["x"], preload=["colorsys"],
