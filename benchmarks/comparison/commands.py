@@ -1,5 +1,6 @@
 """Times each command of fthsdp on a small and a large input, in turns with another release if one is given.
 
+    python -m benchmarks.comparison.commands                       writes commands.md
     python -m benchmarks.comparison.commands --release 0.11 PYTHON
     python -m benchmarks.comparison.commands --only launch status
 
@@ -17,7 +18,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from benchmarks.pages import machine
+from benchmarks.pages import machine, markdown, write_measured
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 SCRIPT = """
@@ -89,7 +90,8 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", metavar="COMMAND")
     options = parser.parse_args()
     pythons = {"seconds": sys.executable, **dict(options.release)}
-    print(machine())
+    print(where := f"{machine()}. The load average was {os.getloadavg()[0]:.1f} at the start.")
+    rows = []
     with tempfile.TemporaryDirectory() as root:
         for name in pythons:
             Path(root, name).mkdir()
@@ -99,6 +101,10 @@ def main() -> None:
                 times = {name: timed(python, Path(root, name), line) for name, python in pythons.items()}
                 each = (f"{name} {wall:.2f} (CPU {cpu:.2f})" for name, (wall, cpu) in times.items())
                 print(f"{command}, {size}:", *each, flush=True)
+                rows.append([f"`{command}`", size, *(f"{seconds:.2f}" for seconds in times["seconds"])])
+    if not (options.only or options.release):
+        table = markdown(["command", "input", "seconds", "CPU seconds"], rows)
+        write_measured(Path(__file__).with_suffix(".md"), f"{table}\n\n{where}")
 
 
 if __name__ == "__main__":

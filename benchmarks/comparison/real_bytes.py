@@ -27,10 +27,19 @@ from benchmarks.pages import machine, markdown, seconds_text, versions, write_me
 from benchmarks.training import lora_costs
 from tests.conformance.compared_jobs import Ours, Shape, lighthouse
 
-ON_THE_PAGE = ("alone", "replicas", "kills", "lora", "storage", "pauses")
+ON_THE_PAGE = ("alone", "parts", "replicas", "torchft", "kills", "lora", "storage", "pauses")
 PARTS = (*ON_THE_PAGE, "recoveries")
 RECOVERIES = 10
 COMPARED = ["state", "what", "fthsdp", "compared with", "ratio", "ratio of CPU time"]
+PART_HEADINGS = ["state", "loop", "first start", "its CPU time", "resume", "its CPU time"]
+# Each loop does what the one before it does, and the thing that is named.
+ADDITIONS = {
+    "plain": "a plain loop, with `dcp.load`",
+    "bare": "a Trainer without a warm-up and checkpoints",
+    "unsaved": "with the warm-up",
+    "named": "and with checkpoints",
+    "trainer": "and without a name for the job",
+}
 
 
 def compared(megabytes: int, what: str, ours: Cost, peer: str, theirs: Cost) -> Row:
@@ -60,8 +69,6 @@ def alone(megabytes: int, costs: dict[str, dict[str, Cost]]) -> Iterator[Row]:
     ours, plain = costs["trainer"], costs["plain"]
     for what, cost in ours.items():
         yield compared(megabytes, what, cost, "`dcp.load`" if what == "resume" else "plain loop", plain[what])
-    bare = "first start without a warm-up and checkpoints"
-    yield compared(megabytes, bare, costs["bare"]["first start"], "plain loop", plain["first start"])
     size = megabytes * 1e6
     moved = (
         f"{c['read'] / size:.2f} and {c['written'] / size:.2f}" for c in (ours["resume"], plain["resume"])
@@ -79,6 +86,30 @@ def alone(megabytes: int, costs: dict[str, dict[str, Cost]]) -> Iterator[Row]:
         "",
         "",
     ]
+
+
+def touched_start(loop: str, megabytes: int, earlier: Path | None) -> Cost:
+    """Measure a start on memory that has just been used. It resumes from the ``earlier`` folder, if any."""
+    with running() as run:
+        if earlier is not None:
+            (run.folder / "saved").symlink_to(earlier / "saved")
+            run.variables["FTHSDP_BEGIN_WITH"] = str(next(earlier.glob("checkpoints-*/*/step-*")))
+        run.start(sys.executable, RANK, loop, megabytes, TOUCHES="1")
+        run.until_restarted(0, 0)
+        return run.first_update()
+
+
+def parts(megabytes: int, runs: int) -> Iterator[Row]:
+    with running() as earlier:
+        earlier.to_the_end("plain", megabytes)
+        earlier.to_the_end("trainer", megabytes)
+        os.sync()
+        for loop, addition in ADDITIONS.items():
+            row = [f"{megabytes} MB", addition]
+            for folder in (None, earlier.folder):
+                cost = medians([touched_start(loop, megabytes, folder) for _ in range(runs)])
+                row += [seconds_text(cost["wall"]), seconds_text(cost["cpu"])]
+            yield row
 
 
 def recovery(megabytes: int, loop: str, python: str = "") -> dict[str, Cost]:
@@ -115,7 +146,7 @@ def torchft_recovery(megabytes: int, python: str) -> dict[str, Cost]:
         return {}
 
 
-def replicas(megabytes: int, plain: dict[str, Cost], torchft: str) -> Iterator[Row]:
+def replicas(megabytes: int, plain: dict[str, Cost]) -> Iterator[Row]:
     ours = recovery(megabytes, "sharded")
     with running() as run:
         for replica in "01":
@@ -123,13 +154,15 @@ def replicas(megabytes: int, plain: dict[str, Cost], torchft: str) -> Iterator[R
         assert run.statuses() == [0, 0], run.diagnosis()
         yield compared(megabytes, "step", ours["step"], "HSDP", run.step())
     yield compared(megabytes, "recovery", ours["recovery"], "`dcp.load`", plain["resume"])
-    if torchft:
-        ours = recovery(megabytes, "trainer")
-        theirs = torchft_recovery(megabytes, torchft)
-        for name, cost in ours.items():
-            what = f"{name}, without FSDP"
-            lone = [f"{megabytes} MB", what, seconds_text(cost["wall"]), "torchft timed out", "", ""]
-            yield compared(megabytes, what, cost, "torchft", theirs[name]) if theirs else lone
+
+
+def beside_torchft(megabytes: int, torchft: str) -> Iterator[Row]:
+    ours = recovery(megabytes, "trainer")
+    theirs = torchft_recovery(megabytes, torchft)
+    for name, cost in ours.items():
+        what = f"{name}, without FSDP"
+        lone = [f"{megabytes} MB", what, seconds_text(cost["wall"]), "torchft timed out", "", ""]
+        yield compared(megabytes, what, cost, "torchft", theirs[name]) if theirs else lone
 
 
 def recoveries(name: str, python: str, megabytes: int) -> Row:
@@ -205,23 +238,27 @@ def main() -> None:
         parser.error(f"give at least one run, not {options.runs}")
     if min(options.rates) < 1:
         parser.error(f"give rates of at least 1 MB/s, not {options.rates}")
+    if "torchft" in options.only and not torchft:
+        parser.error("the part torchft needs --torchft-python: give it, or name other parts with --only")
     if options.write and (options.release or "recoveries" in options.only):
         parser.error("the page compares no versions: give --release and the part recoveries without --write")
     systems = {"fthsdp": sys.executable, **dict(options.release)}
     where = f"{machine()}. The load average was {os.getloadavg()[0]:.1f} at the start."
     needs_plain = {"alone", "replicas"} & set(options.only)
-    loops = ["plain", "trainer", "bare"] if "alone" in options.only else ["plain"]
+    loops = ["plain", "trainer"] if "alone" in options.only else ["plain"]
     costs = {size: in_turns(loops, size, options.runs) for size in sizes if needs_plain}
     for part in options.only:
         began_s = time.monotonic()
         if part == "alone":
             table = markdown(COMPARED, [row for size in sizes for row in alone(size, costs[size])])
+        elif part == "parts":
+            table = markdown(PART_HEADINGS, list(parts(max(sizes), options.runs)))
         elif part == "replicas":
-            found = (
-                replicas(size, costs[size]["plain"], torchft if size == max(sizes) else "") for size in sizes
-            )
+            found = (replicas(size, costs[size]["plain"]) for size in sizes)
             table = markdown(COMPARED, [row for rows in found for row in rows])
-            table += f"\n\nThe peer is {versions(torchft, 'torchft-nightly')}." if torchft else ""
+        elif part == "torchft":
+            table = markdown(COMPARED, list(beside_torchft(max(sizes), torchft)))
+            table += f"\n\nThe peer is {versions(torchft, 'torchft-nightly')}."
         elif part == "kills":
             table = markdown(["the store's disk", "kills", "median", "worst"], list(kills(options.kills)))
         elif part == "storage":

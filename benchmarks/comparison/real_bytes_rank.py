@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import itertools
 import json
+import mmap
 import os
 import re
 import sys
 import time
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +31,7 @@ WIDTH = 1000
 BLOCK_MEGABYTES = 60  # five layers with AdamW's two moments
 BATCH = 2  # one sample would spare the Trainer the scaling of its gradients
 STEPS = 9
+TOUCHED_STATES = 4  # more than any start allocates, with the page cache
 HOME = "127.0.0.1"
 REPLICA = int(os.environ.get("FTHSDP_REPLICA") or os.environ.get("REPLICA") or 0)
 
@@ -44,6 +47,14 @@ def report(what: str, **more: float) -> None:
         file.write(json.dumps(event | used | more) + "\n")
 
 
+def touch_free_memory(megabytes: int) -> None:
+    """Allocate memory and free it. A virtual machine may give its free pages to its host, and then takes
+    seconds for each gigabyte that it needs again."""
+    with mmap.mmap(-1, megabytes * 10**6, flags=mmap.MAP_PRIVATE) as block:
+        block.madvise(mmap.MADV_HUGEPAGE)
+        torch.frombuffer(block, dtype=torch.uint8)[:: mmap.PAGESIZE] = 1
+
+
 def build(megabytes: int, mesh: Any = None) -> tuple[nn.Module, torch.optim.Optimizer, DataLoader[Any]]:
     torch.manual_seed(0)
     model = nn.Sequential()
@@ -53,6 +64,8 @@ def build(megabytes: int, mesh: Any = None) -> tuple[nn.Module, torch.optim.Opti
         fully_shard(module, mesh=mesh)
     data: Any = torch.randn(256, WIDTH)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-6, fused=True)
+    if "TOUCHES" in os.environ:
+        touch_free_memory(TOUCHED_STATES * megabytes)
     report("built")
     return model, optimizer, DataLoader(data, BATCH)
 
@@ -89,14 +102,14 @@ def hsdp(megabytes: int) -> None:
     dist.barrier()
 
 
-def trainer(megabytes: int, is_sharded: bool = False, is_bare: bool = False) -> None:
+def trainer(megabytes: int, is_sharded: bool = False, saves: bool = True, **options: Any) -> None:
     from fthsdp import Trainer, Update, replica_mesh
 
     is_launched = "FTHSDP_REPLICA" in os.environ
-    awaits_save = not is_bare and "://" not in os.environ.get("FTHSDP_CHECKPOINTS", "")
+    awaits_save = saves and "://" not in os.environ.get("FTHSDP_CHECKPOINTS", "")
     resumes = not is_launched and "FTHSDP_BEGIN_WITH" in os.environ
     model, optimizer, loader = build(megabytes, replica_mesh() if is_sharded else None)
-    options: Any = {"warm_up": False} if is_bare else {"save_every": 10**6, "save_last": not resumes}
+    options |= {"save_every": 10**6, "save_last": not resumes} if saves else {}
     job = Trainer(model, optimizer, loader, **options)
     trained: int | None = None
     for step in job.steps(until=10**6 if is_launched else STEPS + 1 + 2 * resumes):
@@ -109,14 +122,6 @@ def trainer(megabytes: int, is_sharded: bool = False, is_bare: bool = False) -> 
         trained = None if step.warm_up else step.number
         for inputs in step:
             step.backward(loss(model, inputs))
-
-
-def sharded(megabytes: int) -> None:
-    trainer(megabytes, is_sharded=True)
-
-
-def bare(megabytes: int) -> None:
-    trainer(megabytes, is_bare=True)
 
 
 def memory(megabytes: int) -> None:
@@ -176,6 +181,10 @@ def torchft(megabytes: int) -> None:
 if __name__ == "__main__":
     if "://" in os.environ.get("SAVED", "") + os.environ.get("FTHSDP_CHECKPOINTS", ""):
         import s3fs  # noqa: F401  (no time includes imports)
-    loops = {loop.__name__: loop for loop in (plain, hsdp, trainer, bare, sharded, memory, torchft)}
+    loops: dict[str, Any] = {loop.__name__: loop for loop in (plain, hsdp, trainer, memory, torchft)}
+    loops["sharded"] = partial(trainer, is_sharded=True)
+    loops["bare"] = partial(trainer, saves=False, warm_up=False)
+    loops["unsaved"] = partial(trainer, saves=False)
+    loops["named"] = partial(trainer, job="named")
     loops[sys.argv[1]](int(sys.argv[2]))
     os._exit(0)  # Python takes a second to unload torch
