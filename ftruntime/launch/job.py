@@ -507,6 +507,7 @@ class LaunchedJob:
             end_launch(options.resume, options.folder, succeeded)
         # A short job may end before this process hears from the store, so the folder is checked too.
         has_joined = view.head is not None or has_config(options.folder / "journals")
+        has_joined |= bool(self._spec.begin_with)  # ranks with nothing to train may stay out of the store
         head = self._last_head(has_joined, succeeded)
         self._reporter.say_goodput()
         status: dict[str, Any] = {}
@@ -539,7 +540,8 @@ class LaunchedJob:
         with contextlib.suppress(OSError, ConfigError):
             head = within(JOIN_S, partial(with_unlisted, self._view.config, head, run))
         # The ranks do this too, but not after sys.exit(0), or if SIGTERM ends them at the last step.
-        if succeeded or (head.finished and saved_step(head) >= head.end.step):
+        has_stayed_out = self._view.head is not None and not self._has_joined
+        if (succeeded and not has_stayed_out) or (head.finished and saved_step(head) >= head.end.step):
             last = head.checkpoints[-1] if head.checkpoints else head.chain[0]
             keep_finished(run, last.step, last.lineage, head)
         return head

@@ -207,7 +207,13 @@ class RankProcess:
         if (finished_job := self.entry.finished_job) is not None:
             if finished_job.ledger and exhausted(finished_job.ledger, self.config.stream_ends):
                 self._check_count(finished_job.ledger)
-            finished_job.begin_loop(self.config, until)
+            if not finished_job.begin_loop(self.config, until):
+                self.entry = self.entry._replace(self_test=None)  # it would store its baseline
+                yield from self._warming_up(until, None)  # the code after the loop may use its variables
+                self.trainee.content.optimizer.forget_unread()
+                self.body.gradients.reshard()
+                self.drivers[0].device.state.step = finished_job.stay_out()
+                return
         sums_in = None if self.trainee.in_place else memory_of_sums(self.trainee.place, self.config)
         self._has_sum_blocks = sums_in is not None
         yield from self._warming_up(until, sums_in)

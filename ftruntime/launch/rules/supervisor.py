@@ -265,6 +265,8 @@ class Supervisor:
     def is_needless(self, number: Replica) -> bool:
         """Whether another replica has finished, and this one need not return to export the model."""
         head = self._head
+        if head is not None and not self.script.has_trainer:  # with nothing to train, none may have joined
+            return self._one_is_done and number != 0
         exports = (
             head is not None and (head.finished or head.end.contributors) and main_replica(head) == number
         )

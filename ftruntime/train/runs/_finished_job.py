@@ -4,6 +4,7 @@ A start is compared with the last one, and with the one that has trained the las
 sealed in that step's checkpoint, whereas each start that trains overwrites the run's.
 
 Only the loop knows ``until``. So a start that may yet be refused puts off its writes until the loop begins.
+If no step is left then, it drops them, and does not enter the store with other settings than the job's.
 """
 
 from __future__ import annotations
@@ -16,17 +17,19 @@ from typing import Final
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.deadline import request
-from ftruntime.checkpoints.job_note import UNSTEADY
+from ftruntime.checkpoints.job_note import SEED, UNSTEADY, WEIGHTS
 from ftruntime.checkpoints.jobs import renew_note
 from ftruntime.checkpoints.runs import Run, run_of
 from ftruntime.observe import say, say_error
 from ftruntime.protocol.config import JobConfig, setting_of
-from ftruntime.protocol.description import LAYOUT, Program, differing
+from ftruntime.protocol.description import Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.setting import Scope
+from ftruntime.resume.experiment import edits
 from ftruntime.resume.table import State
-from ftruntime.train.checkpoints.restore import copy_of, load_tensors
+from ftruntime.system.memory import Bytes
+from ftruntime.train.checkpoints.restore import copy_of, load_state, load_tensors
 from ftruntime.train.configure import state_digest
 from ftruntime.train.membership.failure_report import BAD_INPUT, MisfitError
 from ftruntime.train.membership.standalone import launched
@@ -71,24 +74,16 @@ def rate_changes(earlier: Run, own: Run, schedulers: Collection[str] = ()) -> li
 
 
 def differences(earlier: Run, own: Run) -> list[str]:
-    """Return a phrase for everything by which ``own`` might have trained another model."""
+    """Return the names of everything by which ``own`` might have trained another model."""
     changes = [c for c in _changes(earlier, own) if c.kind >= Scope.UPDATE and not setting_of(c.name).follows]
-    found = [f"this start changes {listed(changes)}"] if changes else []
+    found = [listed(changes)] if changes else []
     if (ours := own.program) is None or (theirs := earlier.program) is None:
         return found
-    found += ours.edits(theirs)
-    found += [
-        f"the variable {name} has another value" for name in differing(ours.variables, theirs.variables)
-    ]
     if has_other_seed(ours, earlier):
-        found.append(f"the seed is {ours.seed}")
-    elif (
-        ours.seed == theirs.seed
-        and ours.weights != theirs.weights
-        and LAYOUT not in (c.name for c in changes)
-    ):
-        found.append("the script makes other initial weights")
-    return found
+        found.append(SEED)
+    elif ours.seed == theirs.seed and ours.weights != theirs.weights and not _is_resized(earlier, own):
+        found.append(WEIGHTS)
+    return [*found, *edits(ours, theirs)]
 
 
 def changed_rates(own: Run, schedulers: Collection[str], earlier: Run) -> list[str]:
@@ -114,6 +109,15 @@ def rates_of_ended_phase(checkpoint: Path, own: Run, schedulers: Collection[str]
     return listed(changes) if changes else ""
 
 
+@contextlib.contextmanager
+def _ending_at_errors() -> Iterator[None]:
+    try:
+        yield
+    except (ConfigError, BadCheckpoint) as error:  # in the loop it would be final, and storage may return
+        say_error(str(error))
+        raise SystemExit(BAD_INPUT) from None
+
+
 class FinishedJob:
     """Checks a start against the job that it has ``resumed``. A replica's ranks use it together.
     ``ended_rates`` is what the script has changed in earlier phases (``rates_of_ended_phase``). A job without
@@ -128,6 +132,7 @@ class FinishedJob:
         self._own = resumed.as_requested()
         self._step, self.ledger, self._checkpoint = resumed.newest_saved()
         self._put_off: list[Callable[[], object]] = []
+        self._initial: Bytes | None = None
         self._has_ended = alone is State.FINISHED
         self._other: OtherExperiment | None = None
         is_stopped = alone is None and previous is not None and not resumed.found.running
@@ -137,8 +142,9 @@ class FinishedJob:
             self._has_ended = self._other.case.state is State.FINISHED
             if not self._has_ended:
                 self._other.check()
+        self._is_stored = resumed.joins or bool(previous and loaded.state and not request.constants(previous))
         # Otherwise its replicas must agree on a state now, which takes writes.
-        holds_own_state = resumed.joins or (previous and loaded.state and not request.constants(previous))
+        holds_own_state = self._is_stored or (previous and self._me.replicas == 1 and not self._me.layouts)
         rates = rate_changes(previous, self._own, self._schedulers) if previous else []
         is_in_doubt = self._has_ended or alone is State.STOPPED or (self._other and self._other.case.changes)
         self.may_refuse = bool(
@@ -150,23 +156,26 @@ class FinishedJob:
 
     def write(self, act: Callable[[], object]) -> None:
         """Call ``act`` now, or when the start can no longer be refused."""
-        if self.may_refuse:
-            self._put_off.append(act)
-        else:
+        if not self.may_refuse:
             act()
+            return
+        if not (self._put_off or self._is_stored or self._is_alone):
+            self._initial = copy_of(self._resumed.request.trainee)
+        self._put_off.append(act)
 
-    def begin_loop(self, config: JobConfig, until: int) -> None:
+    def begin_loop(self, config: JobConfig, until: int) -> bool:
         """Warn or raise MisfitError if no step is left, and raise it if one is left that the schedule lacks.
-        Then make the writes that were put off, unless the job stays as it is."""
-        resumed, other = self._resumed, self._other
+        Then make the writes that were put off, unless the job stays as it is. Return whether the process
+        enters the store; if not, it calls ``stay_out``."""
+        resumed, other, me = self._resumed, self._other, self._me
         head, run, is_running, *_ = resumed.found
         if until and head and resumed.joins and (is_running or head.steering.goal is not None):
             until = max(until, head.goal)  # only a stopped job takes a lower one
         is_idle = self._step and (0 < until <= self._step or exhausted(self.ledger, config.stream_ends))
         if other is not None and self._has_ended:
-            at_first_rank(self._me.position, lambda: other.at_end(resumed, not is_idle, until)).check()
+            at_first_rank(me.position, lambda: other.at_end(resumed, not is_idle, until)).check()
         if is_idle:
-            earlier = at_first_rank(self._me.position, self._earlier)
+            earlier = at_first_rank(me.position, self._earlier)
             # A requeued batch script repeats its earlier stages, which end sooner.
             has_less_data = earlier is not None and earlier.config.stream_ends != config.stream_ends
             is_past_end = 0 < until < self._step or (until != self._step and has_less_data)
@@ -175,39 +184,48 @@ class FinishedJob:
                 why = f"the job has ended at step {self._step}, so changing {what} would train nothing"
                 raise refusal(f"{why}: {self._remedy()}")
             self._warn(earlier, until=until)
-            # The store must find the settings of its head, so a new run or new timeouts are written.
-            is_known = resumed.joins and run is not None and config.digest() in run.config.digests()
-            has_ended = self._has_ended or (is_past_end and not self._is_alone)
-            if has_ended and (self._is_alone or of_first_rank(is_known)):
-                self._put_off.clear()
+            if self.may_refuse and (self._has_ended or (is_past_end and other is not None)):
+                self._put_off, self._initial = [], None
+                # The store takes only settings that it finds beside the checkpoints.
+                is_known = resumed.joins and run is not None and config.digest() in run.config.digests()
+                return self._is_alone or of_first_rank(is_known)
         elif resumed.loaded.short_schedule:
             raise MisfitError(resumed.loaded.short_schedule)
-        elif (me := self._me).launch and me.checkpoints and not (me.position or is_running):
+        elif me.launch and me.checkpoints and not (me.position or is_running):
             with contextlib.suppress(OSError):  # the proposed note then still leads to the job
                 request(partial(renew_note, me.checkpoints, me.job_id))
-        try:
-            with self._in_initial_state(config):
-                while self._put_off:
-                    self._put_off.pop(0)()
-        except (ConfigError, BadCheckpoint) as error:  # in the loop it would be final, and storage may return
-            say_error(str(error))
-            raise SystemExit(BAD_INPUT) from None
+        with _ending_at_errors(), self._in_initial_state(config):
+            while self._put_off:
+                self._put_off.pop(0)()
+        return True
+
+    def stay_out(self) -> int:
+        """Give the script the job's last state, which the store would have led to. Return its step."""
+        resumed, me = self._resumed, self._me
+        step, _, path = resumed.newest_saved()
+        assert path is not None and resumed.previous is not None, "only a job with a checkpoint has ended"
+        if resumed.joins:
+            with _ending_at_errors():
+                load_state(resumed.request.trainee, path, me.position, me.ranks, all_buffers=True)
+        ranks = resumed.previous.config.ranks_per_replica
+        resumed.request.phase.stay_out(resumed.found.head, path, step, ranks)
+        return step
 
     @contextlib.contextmanager
     def _in_initial_state(self, config: JobConfig) -> Iterator[None]:
         """Undo for this block what the script has written through ``.data`` since it made the Trainer.
         Restarts refuse a stored initial state that does not have the run's digest."""
-        trainee, loaded = self._resumed.request.trainee, self._resumed.loaded.state
-        if (
-            not self._put_off
-            or self._is_alone
-            or loaded is None
-            or state_digest(trainee) in config.initial_digest
-        ):
+        trainee, loaded = self._resumed.request.trainee, self._resumed.loaded
+        path, initial, self._initial = loaded.state.path if loaded.state else loaded.path, self._initial, None
+        if not self._put_off or self._is_alone or not path or state_digest(trainee) in config.initial_digest:
             yield
             return
         changed = copy_of(trainee)
-        load_tensors(trainee, loaded.path, self._me.position, self._me.ranks)
+        if initial is None:
+            load_tensors(trainee, path, self._me.position, self._me.ranks)
+        else:
+            trainee.place.load(trainee.state(), initial)
+            trainee.installed()
         yield
         trainee.place.load(trainee.state(), changed)
         trainee.installed()
@@ -232,13 +250,11 @@ class FinishedJob:
     def _warn(
         self, earlier: Run | None, what: str = "no step is trained, and the model is", until: int = 0
     ) -> None:
-        found = [f"until is {until}"] if 0 < until < self._step else []
+        found = [f"until ({until})"] if 0 < until < self._step else []
         found += differences(earlier, self._own) if earlier else []
         if found and self._me.replica == self._me.position == 0:
-            say(
-                f"{what} the earlier launch's of step {self._step}, although "
-                f"{'; '.join(found)}: {self._remedy()}"
-            )
+            differs = f"although this start differs in {'; '.join(found)}"
+            say(f"{what} the earlier launch's of step {self._step}, {differs}: {self._remedy()}")
         self._step = 0  # so that it is said once
 
     def _remedy(self) -> str:

@@ -76,6 +76,7 @@ class Phase:
         self.is_new = False
         self.is_main = False
         self._joins = False
+        self._found_end: PhaseEnd | None = None  # if the process has stayed out of the store
         self._has_just_ended = False  # the next phase has not begun
 
     @property
@@ -164,6 +165,11 @@ class Phase:
                 return
             time.sleep(POLL_S)
 
+    def stay_out(self, head: Head | None, checkpoint: Path, step: int, ranks: int) -> None:
+        """Let the phase end in an earlier launch's ``checkpoint``, since this one has nothing to train."""
+        name = checkpoint.name if head is None or head.stored(head.end.lineage) else ""
+        self._found_end = PhaseEnd(checkpoint.parent.name, name, step, ranks, 0)
+
     def note_stop(self, head: Head) -> None:
         """Record that the script, not an operator, requested the stop, so later phases still run. Rank 0
         only."""
@@ -183,9 +189,14 @@ class Phase:
             raise ConfigError("a second Trainer needs checkpoints of the first: set FTHSDP_CHECKPOINTS")
         if me.layouts is not None:
             raise ConfigError("a script with a second Trainer cannot shrink: leave --on-gpu-loss out")
-        end = self.end or at_first_rank(me.position, lambda: self._reached(head))
+        end = self.end or self._found_end or at_first_rank(me.position, lambda: self._reached(head))
         if end is None:
             raise SystemExit(0)
+        if not end.checkpoint:
+            raise ConfigError(
+                "a second Trainer needs the last step of the first, and that is not saved: remove "
+                "save_last=False, or repair the folder of checkpoints"
+            )
         folder = self._folder(end)
         if self.end is None:
             self._write(lambda: write_end(folder, end))
@@ -217,12 +228,7 @@ class Phase:
             if step == head.until != head.goal and read_note(folder / STOPPED, int) != step:
                 inform(f"replica {me.replica} ends in phase {self.number}, because the job was told to stop")
                 return None
-        if not (checkpoint := head.stored(head.end.lineage)):
-            raise ConfigError(
-                f"a second Trainer needs the last step of the first, and step {step} is not saved: remove "
-                "save_last=False, or repair the folder of checkpoints"
-            )
-        return PhaseEnd(folder.name, checkpoint, step, me.ranks, main_replica(head))
+        return PhaseEnd(folder.name, head.stored(head.end.lineage), step, me.ranks, main_replica(head))
 
     def _folder(self, end: PhaseEnd) -> Path:
         assert self._me.checkpoints is not None

@@ -9,6 +9,7 @@ import pytest
 from ftruntime.health.failure_record import FailureRecord
 from ftruntime.health.step_count import StepCount
 from ftruntime.launch.rules.supervisor import Backoff, Ended, Failure, Limits, ProcessState, Supervisor
+from tests.ftruntime.protocol.builders import head_at, job
 
 BROKEN_GPU = Failure("uncorrectable ECC", Ended.ERROR, node="a", gpu_error=True)
 BAD_SCRIPT = Failure("ImportError", Ended.ERROR, node="a")
@@ -102,6 +103,15 @@ def test_a_replica_that_waits_for_another_gpu_until_the_end_has_not_failed():
     assert made.stop_waiting(0, now=0.0) is None
     made.gone(1)
     assert made.stop_waiting(0, now=0.0).state is ProcessState.DONE
+
+
+def test_replica_0_is_awaited_for_the_export_if_none_has_joined_the_stored_job():
+    made = supervisor()
+    made.see_head(head_at(job(), 0), now=0.0)
+    made.started(1, 0.0)
+    live(made, 0, BROKEN_GPU), live(made, 0, BROKEN_GPU)
+    made.gone(1)
+    assert made.stop_waiting(0, now=0.0) is None
 
 
 def test_a_gpu_error_that_the_job_does_not_get_past_is_never_blamed_on_the_node():

@@ -43,6 +43,10 @@ def train(until=3, rate=0.1, seed=1, period=0, foreach=None, breaks=False, stops
     return model.weight.item()
 
 
+def files_in(place, pattern="*"):
+    return {one: one.is_dir() or one.read_bytes() for one in place.rglob(pattern)}
+
+
 @pytest.fixture
 def finish(tmp_path, monkeypatch):
     def finish(**settings):
@@ -161,10 +165,12 @@ def test_a_script_of_two_stages_is_requeued_in_the_second(rate, tmp_path, capfd)
     assert count_updates(tmp_path, 2) == 2
     saved = count_updates(tmp_path, 40, rate=rate, ends=signal.SIGTERM)
     for reached in (saved, 40):
-        kept = set(tmp_path.rglob("keep-*"))
+        # With one rate, both stages are one experiment, which takes the lower ``until`` for its end.
+        stored = partial(files_in, tmp_path / "checkpoints", "keep-*" if rate == 1 else "*")
+        before = stored()
         capfd.readouterr()
         assert count_updates(tmp_path, 2) == reached
-        assert capfd.readouterr().err.count(WARNING) == 1 and set(tmp_path.rglob("keep-*")) == kept
+        assert capfd.readouterr().err.count(WARNING) == 1 and stored() == before
         assert count_updates(tmp_path, 40, rate=rate) == 40
 
 
@@ -178,6 +184,21 @@ def test_another_rate_for_an_ended_phase_is_refused_unless_a_later_phase_trains(
     with pytest.raises(SystemExit, match=r"lr from 0.1 to 0.2 would train nothing.*--folder"):
         launch(0.2, 3)
     assert launch(0.2, 4) == 1
+
+
+@pytest.mark.slow
+def test_a_finished_job_is_exported_by_fewer_ranks_and_later_gets_a_second_phase(tmp_path):
+    def main(phases):
+        weights = [train(seed=seed) for seed in range(1, 1 + phases)]
+        (tmp_path / "model").write_text(repr(weights))
+
+    def launch(ranks, phases=1):
+        run_job(partial(main, phases), ranks, tmp_path, replicas=1)
+        return (tmp_path / "model").read_text()
+
+    first, before = launch(2), files_in(tmp_path / "checkpoints")
+    assert before and launch(1) == first and files_in(tmp_path / "checkpoints") == before
+    assert launch(1, phases=2) == repr([float(first[1:-1])] * 2)
 
 
 @pytest.mark.slow
@@ -201,11 +222,16 @@ def test_a_refused_launch_changes_nothing_that_is_stored(replicas, tmp_path, cap
         succeeded = LaunchedJob(options, partial(Forked, main)).run()
         said = capfd.readouterr().err
         assert succeeded == export.exists() and (succeeded or "--folder" in said), said
+        assert "made no fthsdp.Trainer" not in said
         return float(export.read_text()) if succeeded else None, said.count(WARNING)
 
     def stored():
         paths = [*volume.rglob("*"), *folder.glob("journals/*.json")]
         return {one: one.is_dir() or one.read_bytes() for one in paths if not one.name.startswith("history-")}
+
+    def runs():
+        """A launch with a new folder notes its id, and its replicas meet in ``starts``."""
+        return {run: files_in(run) for run in volume.iterdir() if run.is_dir() and run.name != "starts"}
 
     first, _ = launch()
     before = stored()
@@ -214,9 +240,12 @@ def test_a_refused_launch_changes_nothing_that_is_stored(replicas, tmp_path, cap
     assert launch() == (first, 0) and stored() == before
     if replicas == 1:
         assert launch(replicas=2, rate=0.2) == (first, 1)
-        assert launch() == (first, 0)
+        assert launch(config={"timeouts": {"lease": 777}}) == (first, 0)
+        assert stored() == before and launch() == (first, 0)
         shutil.rmtree(folder)
         assert launch(rate=0.2) == (None, 0)
+        before = runs()
+        assert launch(replicas=2) == (first, 1) and runs() == before
     assert launch(until=4, rate=0.2) == (pytest.approx(0.6 * first), 0)
     assert launch(until=4, rate=0.2) == (pytest.approx(0.6 * first), 0)
 
