@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 import os
 import re
-import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -22,10 +21,9 @@ from ftruntime.checkpoints.job_note import (
     WEIGHTS,
     Description,
 )
-from ftruntime.protocol.description import CHOSEN_SEED, Program, differing
-from ftruntime.protocol.redaction import digested
+from ftruntime.protocol.description import CHOSEN_SEED, differing
 
-from .table import Case, Change, State, changes_in
+from .table import Change
 
 SLURM_JOB: Final = "Slurm job"
 MOST_FILE_BYTES: Final = 1 << 20
@@ -47,10 +45,9 @@ _HELPER_VARIABLE: Final = re.compile(rb"""(?<!set|del|put)env[\w.]*\(\s*["']([A-
 _TESTED_VARIABLE: Final = re.compile(rb"""["'](\w+)["'] (?:not )?in (?:os\.)?environ""")
 _SET_VARIABLE: Final = re.compile(rb"""environ\[["'](\w+)["']]\s*=(?!=)""")
 _COMMENT: Final = re.compile(rb"""(?m)^[ \t]*(#.*)?\r?\n|[ \t]+#[^'"\n]*$""")
-_END_OPTION: Final = re.compile(
+END_OPTION: Final = re.compile(
     r"(?i)(.*\.|\W*)((max|num|n|total|train\w*?)[-_]?)*(steps?|epochs?|iter(s|ations?)?|until)"
 )
-_OF_EXPORT: Final = re.compile(r"(?i)(?<![a-z])(out|output|save|export|upload|push)(dir|file|path)?(?![a-z])")
 _NAMED_NUMBER: Final = re.compile(rb"""\b(\w+)["']?(?: *(?:: int )?[:=] *|, type=int, default=)(\d[\d_]*)""")
 
 
@@ -130,82 +127,9 @@ def differences(own: Description, theirs: Description, may_resize: bool) -> dict
     return found
 
 
-def edits(own: Program, theirs: Program) -> dict[str, Change]:
-    """Return the kind of each argument, file and variable in which ``own`` differs."""
-    names = differing(own.files | own.inputs, theirs.files | theirs.inputs)
-    found = {name: Change.COMMAND if name.startswith(VARIABLE) else Change.SOURCE for name in names}
-    if not theirs.inputs:  # up to release 0.11
-        changed = differing(own.variables, theirs.variables)
-        found |= {name: Change.COMMAND for one in changed if (name := f"{VARIABLE} {one}") in own.inputs}
-    if own.main and theirs.main and own.main != theirs.main:
-        found["the script"] = Change.SOURCE
-    if digested(own.arguments).split() != digested(theirs.arguments).split():
-        found[ARGUMENTS] = Change.COMMAND
-    return found
-
-
-def case_in_folder(
-    found: Mapping[str, Change], has_finished: bool, is_default: bool, attempts: Mapping[str, str]
-) -> Case:
-    """Return the facts of a launch that differs in ``found`` from the last, which had these ``attempts``."""
-    state = State.FINISHED if has_finished else State.INTERRUPTED
-    is_restart = restarts(slurm_attempt(), attempts)
-    return Case(state, changes_in(found), "default" if is_default else "named", is_restart=is_restart)
-
-
-def options_of(arguments: str) -> dict[str, str]:
-    """Split digested ``arguments`` into values by their options. Others go by their position."""
-    found: dict[str, str] = {}
-    words = digested(arguments).split()
-    for at, (before, word) in enumerate(zip(["", *words], words, strict=False)):
-        if "=" in word or word.startswith("--"):
-            found[word.partition("=")[0]] = word.partition("=")[2]
-        else:
-            found[before if before.startswith("-") and "=" not in before else str(at)] = word
-    return found
-
-
-def changed_options(own: str, theirs: str) -> dict[str, tuple[str, str]]:
-    """Return the old and the new value of each option that differs. A missing one has the value "-"."""
-    now, then = options_of(own), options_of(theirs)
-    pairs = {name: (then.get(name, "-"), now.get(name, "-")) for name in now | then}
-    return {name: pair for name, pair in pairs.items() if pair[0] != pair[1]}
-
-
-def raises_end(option: str, old: str, new: str, ends: Collection[int] = ()) -> bool:
-    """Whether a changed ``option`` lets the job train longer, to one of the ``ends`` if those are known."""
-    if not new.isdecimal() or (old.isdecimal() and int(old) >= int(new)):
-        return False
-    return int(new) in ends or bool(_END_OPTION.fullmatch(option))
-
-
-def may_mend_export(
-    found: Mapping[str, Change], options: Mapping[str, tuple[str, str]], arguments: Sequence[str]
-) -> bool:
-    """Whether the ``found`` differences and changed ``options`` are only edits, paths and what is named after
-    an export. ``arguments`` are the new ones."""
-    words = (word for word in shlex.join(arguments).split() if not word.endswith(SETTINGS_FILES))
-    paths = options_of(" ".join(word for word in words if re.search(r"/|\.[a-z]", word))).values()
-    names = [name for name, (_, new) in options.items() if new not in paths]
-    names += [name for name, kind in found.items() if kind is not Change.SOURCE and name != ARGUMENTS]
-    has_number = any(re.fullmatch(r"-?\.?\d[-.\de]*", new) for _, new in options.values())
-    return not has_number and Change.SETTINGS not in found.values() and all(map(_OF_EXPORT.search, names))
-
-
 def ends_in(texts: Collection[bytes], variables: Collection[str]) -> dict[str, str]:
     """Return the numbers to which ``texts`` and the environment set names such as ``epochs``."""
     pairs = (pair for text in texts for pair in _NAMED_NUMBER.findall(text))
     found = {name.decode(): number.decode().replace("_", "") for name, number in pairs}
     found |= {name: os.environ.get(name, "") for one in variables if (name := one.split()[-1])}
-    return {name: text for name, text in found.items() if text.isdecimal() and _END_OPTION.fullmatch(name)}
-
-
-def is_edit_of_end(text: bytes, old_digest: str, old: int, new: int) -> bool:
-    """Whether a file had ``old_digest`` before its number ``old`` became ``new``, once or everywhere."""
-    for style in ("d", "_d"):
-        then, now = (format(number, style).encode() for number in (old, new))
-        parts = re.split(rb"(?<![\w.])%s(?![\w.])" % now, text)
-        once = (now.join(parts[:at]) + then + now.join(parts[at:]) for at in range(1, len(parts)))
-        if old_digest in map(digest, (then.join(parts), *once)):
-            return True
-    return False
+    return {name: text for name, text in found.items() if text.isdecimal() and END_OPTION.fullmatch(name)}

@@ -25,20 +25,16 @@ from ftruntime.protocol.redaction import digested
 
 from .experiment import (
     SETTINGS_NAME,
-    case_in_folder,
-    changed_options,
     digest,
-    edits,
     ends_in,
     given_files,
     named_settings,
-    raises_end,
     restarts,
     slurm_attempt,
     small_file,
     variables_in,
 )
-from .table import Action, rule
+from .in_folder import case_in_folder, changed_options, edits, only_raises_end, raises_end, refusal_of
 
 NOTE: Final = "experiment.json"
 VERDICT: Final = "verdict"  # of the present launch, once that is judged: whether it may finish the job
@@ -82,27 +78,23 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
     if then is None and (records / "command").exists():  # up to release 0.11
         then = _Note(Program(digested(os.fsdecode((records / "command").read_bytes()))))
     then = then if then is not None and resumes else _Note(own)
-    found, options = edits(own, then.program), changed_options(own.arguments, then.program.arguments)
+    found = edits(own, then.program)
     is_longer, is_restart = _is_longer(own, then.program), restarts(slurm_attempt(), then.attempts)
     is_stage = bool(found) and any(not edits(own, stage) for stage in then.stages)
     # An unfinished stage does not undo the one before it, at whose end such a launch would export at once.
     is_behind = bool(found and then.stages) and not (is_longer or _is_longer(own, then.stages[-1]))
     has_finished = then.has_finished or (is_behind and not (is_restart and list(found) == [ARGUMENTS]))
     case = case_in_folder(found, has_finished, is_default, then.attempts)._replace(
-        trains=is_longer and not is_stage,
-        extends=len(found) == len(options) == 1 and not differing(own.constants, then.program.constants),
-        repeats=is_stage,
+        trains=is_longer and not is_stage, extends=only_raises_end(own, then.program), repeats=is_stage
     )
-    differs = f"this launch differs from the earlier one in {folder} in {some(list(found))}"
-    if rule(case) is Action.REFUSE:
-        by_hand = f"give another --folder, and add `{resumes}` to the script's arguments"
-        way = by_hand if has_finished and not is_longer else f"add --folder {shlex.quote(str(folder))}"
-        raise ConfigError(
-            f"{differs}, whose checkpoint it would get: to continue from that, {way}; to begin anew, give "
-            "another --folder"
-        )
+    by_hand = f"give another --folder and add `{resumes}` to the script's arguments"
+    if why := refusal_of(case, found, str(folder), by_hand):
+        raise ConfigError(why)
     if found:
-        say(f"{differs}, but gets its checkpoints: for a new experiment, give another --folder")
+        say(
+            f"this launch differs in {some(list(found))} from the job in {folder}, but gets its checkpoints: "
+            "for a new experiment, give another --folder"
+        )
     trains = not (is_stage or (then.has_finished and not found))
     if trains:
         stages = latest([*then.stages, then.program]) if then.has_finished else then.stages

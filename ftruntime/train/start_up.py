@@ -369,7 +369,7 @@ class StartUp:
         if (end := self.phase.end) is not None:
             if me.checkpoints is not None:
                 last, own = me.checkpoints / end.run / end.checkpoint, resumed.as_requested()
-                check_ended_phase(resumed, last, end.step)
+                check_ended_phase(resumed, last)
                 compare = partial(rates_of_ended_phase, last, own, chosen.scheduler_names, not me.replica)
                 self.phase.rates = at_first_rank(me.position, compare) or self.phase.rates
             return config

@@ -26,7 +26,7 @@ from ftruntime.protocol.description import Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.setting import Scope
-from ftruntime.resume.experiment import edits
+from ftruntime.resume.in_folder import edits
 from ftruntime.resume.table import State
 from ftruntime.system.memory import Bytes
 from ftruntime.train.checkpoints.restore import copy_of, load_state, load_tensors
@@ -141,7 +141,7 @@ class FinishedJob:
             self._other = at_first_rank(self._me.position, lambda: compared(resumed, path, changed))
             self._has_ended = self._other.case.state is State.FINISHED
             if not self._has_ended:
-                self._other.check()
+                self._other.check(self._me)
         self._is_stored = resumed.joins or bool(previous and loaded.state and not request.constants(previous))
         # Otherwise its replicas must agree on a state now, which takes writes.
         holds_own_state = self._is_stored or (previous and self._me.replicas == 1 and not self._me.layouts)
@@ -173,7 +173,7 @@ class FinishedJob:
             until = max(until, head.goal)  # only a stopped job takes a lower one
         is_idle = self._step and (0 < until <= self._step or exhausted(self.ledger, config.stream_ends))
         if other is not None and self._has_ended:
-            at_first_rank(me.position, lambda: other.at_end(resumed, not is_idle, until)).check()
+            at_first_rank(me.position, lambda: other.at_end(resumed, not is_idle, until)).check(me)
         if is_idle:
             earlier = at_first_rank(me.position, self._earlier)
             # A requeued batch script repeats its earlier stages, which end sooner.

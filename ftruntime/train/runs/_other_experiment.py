@@ -19,21 +19,21 @@ from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
 from ftruntime.checkpoints._kept import keep_file
 from ftruntime.checkpoints.catalogue import recorded, step_in
 from ftruntime.checkpoints.deadline import request
-from ftruntime.checkpoints.job_note import ARGUMENTS, SEED, VARIABLE
+from ftruntime.checkpoints.job_note import SEED
 from ftruntime.checkpoints.object_path import is_url
 from ftruntime.checkpoints.runs import INITIAL, Run, run_of
 from ftruntime.health.failure_record import _JOB_FINISHED, FailureRecord, write_failure
-from ftruntime.protocol.description import CHOSEN_SEED, Program, some
+from ftruntime.protocol.description import CHOSEN_SEED, Program
 from ftruntime.protocol.ledger import exhausted
-from ftruntime.resume.experiment import (
+from ftruntime.resume.in_folder import (
     case_in_folder,
     changed_options,
     edits,
-    is_edit_of_end,
     may_mend_export,
-    raises_end,
+    only_raises_end,
+    refusal_of,
 )
-from ftruntime.resume.table import Action, Case, Change, rule
+from ftruntime.resume.table import Case, Change
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.sources import used_settings
@@ -56,61 +56,34 @@ def trained_by(checkpoint: Path, step: int) -> Run | None:
 
 
 class OtherExperiment(NamedTuple):
-    """How a start differs from the ``run`` that has trained ``checkpoint``, the newest in ``folder``."""
+    """How a start differs from the ``run`` that has trained ``checkpoint``, the job's newest."""
 
     case: Case
     found: dict[str, Change]
     run: Run
     checkpoint: Path
-    step: int
-    folder: str
 
-    def check(self) -> None:
-        if rule(self.case) is not Action.REFUSE:
-            return
-        what = some(list(self.found))
-        if self.case.trains:
-            raise refusal(
-                f"this start differs in {what} from the job in the default folder: to continue that from "
-                f"step {self.step}, add --folder {self.folder}; to begin anew, give another --folder"
-            )
+    def check(self, me: Environment) -> None:
         path = shlex.quote(
             str(self.checkpoint if is_url(self.checkpoint) else os.path.relpath(self.checkpoint))
         )
-        way = f"add --begin-with {path}" if self.folder else f"set FTHSDP_BEGIN_WITH={path}"
-        raise refusal(
-            f"the job has ended at step {self.step}, so changing {what} would train nothing: to begin anew, "
-            f"give another --folder; to go on with its model, {way}, or raise until or epochs"
-        )
+        folder = os.path.relpath(me.journals.parent) if me.launch and me.journals else ""
+        by_hand = f"add --begin-with {path}" if folder else f"set FTHSDP_BEGIN_WITH={path}"
+        if why := refusal_of(self.case, self.found, folder, by_hand):
+            raise refusal(why)
 
     def at_end(self, resumed: Resumed, trains: bool, until: int) -> OtherExperiment:
         """Add what the loop knows to the facts of a finished job."""
-        request, then = resumed.request, self.run.program or Program()
-        epochs = [(one or {}).get("epochs", "") for one in (self.run.script, request.script.values)]
-        ends = [
-            (self.step, until),
-            *([(int(epochs[0]), int(epochs[1]))] if all(map(str.isdecimal, epochs)) else []),
-        ]
-        options = changed_options(request.own.arguments, then.arguments)
+        request, then, step = resumed.request, self.run.program or Program(), resumed.newest_saved()[0]
+        old, new = ((one or {}).get("epochs", "") for one in (self.run.script, request.script.values))
+        ends = [(step, until), *([(int(old), int(new))] if old.isdecimal() and new.isdecimal() else [])]
         texts = request.program.texts if request.program else {}
-        texts, digests = texts | used_settings(texts), then.files | then.inputs
-        inputs = [name for name, kind in self.found.items() if kind is not Change.SETTINGS]
-
-        def sets_end(name: str) -> bool:
-            if name in texts and name in digests:
-                return any(is_edit_of_end(texts[name], digests[name], *end) for end in ends)
-            if name.startswith(VARIABLE):
-                return os.environ.get(name.split()[-1]) in [str(new) for _, new in ends]
-            return name == ARGUMENTS and all(
-                raises_end(one, was, now, [new for old, new in ends if len(options) == 1 or was == str(old)])
-                for one, (was, now) in options.items()
-            )
-
-        # A schedule often follows from the end.
-        extends = len(inputs) <= 1 and all(map(sets_end, inputs)) and (bool(inputs) or not self.found)
-        is_stage = (
-            self.case.is_restart and until < self.step and until in map(step_in, _ends(self.checkpoint))
+        # Settings may differ too, since a schedule often follows from the end.
+        extends = SEED not in self.found and only_raises_end(
+            request.own, then, ends, texts | used_settings(texts)
         )
+        is_stage = self.case.is_restart and until < step and until in map(step_in, _ends(self.checkpoint))
+        options = changed_options(request.own.arguments, then.arguments)
         is_mended = "unexported" in request.me.folder_facts
         is_mended = is_mended and may_mend_export(self.found, options, sys.argv[1:])
         repeats = not trains and (self.case.repeats or is_stage or is_mended)
@@ -152,7 +125,7 @@ def compared(resumed: Resumed, checkpoint: Path, settings: Callable[[Run], list[
     is_given = "given" in me.folder_facts if me.launch else me.begin_with == checkpoint
     case = case_in_folder(found, bool(has_finished), "default" in me.folder_facts, run.attempts)
     case = case._replace(is_given=is_given, repeats=repeats)
-    return OtherExperiment(case, found, run, checkpoint, step, _folder(me))
+    return OtherExperiment(case, found, run, checkpoint)
 
 
 def _ends(checkpoint: Path) -> list[Path]:
@@ -163,16 +136,11 @@ def _ends(checkpoint: Path) -> list[Path]:
     return []
 
 
-def check_ended_phase(resumed: Resumed, checkpoint: Path, step: int) -> None:
+def check_ended_phase(resumed: Resumed, checkpoint: Path) -> None:
     """Refuse to pass over a phase that another experiment has trained in the default folder."""
     me, own, run = resumed.request.me, resumed.request.own, resumed.found.run
     if run is None or run.program is None or resumed.found.running or run.launch == me.launch:
         return
-    found, options = edits(own, run.program), changed_options(own.arguments, run.program.arguments)
-    if list(found) != [ARGUMENTS] or not all(raises_end(name, *pair) for name, pair in options.items()):
-        case = case_in_folder(found, False, "default" in me.folder_facts, run.attempts)
-        OtherExperiment(case, found, run, checkpoint, step, _folder(me)).check()
-
-
-def _folder(me: Environment) -> str:
-    return shlex.quote(os.path.relpath(me.journals.parent)) if me.launch and me.journals else ""
+    found = {} if only_raises_end(own, run.program) else edits(own, run.program)
+    case = case_in_folder(found, False, "default" in me.folder_facts, run.attempts)
+    OtherExperiment(case, found, run, checkpoint).check(me)

@@ -39,7 +39,7 @@ from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.setting import Scope
 from ftruntime.resume.choice import branched
-from ftruntime.resume.experiment import edits
+from ftruntime.resume.in_folder import edits
 from ftruntime.train.membership.environment import new_job_id
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.model.replica_collectives import at_first_rank

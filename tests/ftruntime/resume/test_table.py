@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from ftruntime.resume import table
-from ftruntime.resume.experiment import changed_options, digest, is_edit_of_end, may_mend_export, raises_end
+from ftruntime.resume.experiment import digest
+from ftruntime.resume.in_folder import changed_options, is_edit_of_end, may_mend_export, raises_end
 from ftruntime.resume.table import Action, Case, Change, State, rule
 from tests.ftruntime.resume.starts import stand_in
 from tests.ftruntime.resume.starts.search import search
@@ -154,13 +155,8 @@ PLANTED = {
 @pytest.mark.parametrize("name", PLANTED)
 def test_the_search_finds_a_planted_rule(name, monkeypatch):
     applies, action, seed = PLANTED[name]
-    for module in (
-        "resume.alone",
-        "resume.choice",
-        "resume.unchanged_script",
-        "train.runs._other_experiment",
-    ):
+    for module in ("alone", "choice", "in_folder"):
         monkeypatch.setattr(
-            f"ftruntime.{module}.rule", lambda case: action if applies(case) else table.rule(case)
+            f"ftruntime.resume.{module}.rule", lambda case: action if applies(case) else table.rule(case)
         )
     assert search(stand_in, [seed])[1]

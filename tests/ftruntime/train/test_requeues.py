@@ -129,7 +129,7 @@ REQUEUES += [(name, end) for name in ALSO_WHEN_ENDED for end in ("job.stop()", "
 OTHER_WEIGHTS = ["a seed from default_rng", "weights from NumPy", "loads its own best.pt"]
 NEED_A_NAME = {(name, "job.stop()"): (2, []) for name in OTHER_WEIGHTS}
 NEED_A_NAME |= {(name, "pass"): (0, ["0"]) for name in (*OTHER_WEIGHTS, "another DATA_DIR")}
-NEED_A_NAME["Hydra and noise of its own", "pass"] = 1, []  # Hydra sets that status
+NEED_A_NAME["Hydra and noise of its own", "pass"] = 2, []
 MAINS = {
     "bare": "{}",
     "record": "from torch.distributed.elastic.multiprocessing.errors import record\n"
@@ -196,7 +196,9 @@ def test_a_script_with_one_trainer_continues(python, tmp_path, name, interruptio
     first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5", WANDB_RUN_ID="a", DATA_DIR="node1")
     second = python(tmp_path, **slurm(1), WANDB_RUN_ID="b", DATA_DIR="node2")
     if outcome := NEED_A_NAME.get((name, interruption)):
-        assert (second.status, second.printed("model") and second.printed("began")) == outcome, second.output
+        status, began = outcome
+        status = min(status, 1) if main == "Hydra" else status  # Hydra sets that of a refusal
+        assert (second.status, second.printed("model") and second.printed("began")) == (status, began)
     else:
         assert (second.status, second.printed("began")) == (0, [saved_step(first)]), second.output
 

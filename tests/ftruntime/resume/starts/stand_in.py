@@ -150,7 +150,7 @@ class Site:
             if other.case.state is State.FINISHED:
                 other = other.at_end(resumed, trial.until > step, trial.until)
             try:
-                other.check()
+                other.check(me)
             except ConfigError:
                 withdraw_note(place, job_id)
                 raise
