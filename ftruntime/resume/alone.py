@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -39,6 +39,7 @@ class Start(NamedTuple):
     taken:     the jobs of this process's earlier Trainers
     is_base:   whether ``given`` is known to be a base model, and not one of this command's jobs
     can_test:  whether it can repeat a step
+    sbatch:    how its Slurm job was submitted: with a "dependency", or else as a task of an "array"
     """
 
     note: JobNote
@@ -47,6 +48,7 @@ class Start(NamedTuple):
     taken: Collection[str]
     is_base: bool
     can_test: bool
+    sbatch: Literal["", "dependency", "array"] = ""
 
     def has_base_of(self, job: StoredJob) -> bool:
         """Whether ``job`` began with this start's FTHSDP_BEGIN_WITH, or only went on by hand with one."""
@@ -123,9 +125,10 @@ def _unfinished(start: Start, jobs: Jobs) -> Jobs:
     here = start.note
 
     def waits(job: StoredJob) -> bool:
-        has_slurm = all(any(key.startswith(SLURM_JOB) for key in one.attempts) for one in (here, job.note))
-        is_next = has_slurm and _is_elsewhere(job, here)
-        return state_of(job) is State.INTERRUPTED or (state_of(job) is State.STOPPED and is_next)
+        is_reseeded = SEED in _differences(here, job)
+        if state_of(job) is State.INTERRUPTED:  # a seed may be drawn at each start, but an array sweeps it
+            return not (is_reseeded and start.sbatch == "array")
+        return _has_stopped_elsewhere(job, here) and (start.sbatch == "dependency" or not is_reseeded)
 
     found = [job for job in jobs if job.saved and job.id not in start.taken and waits(job)]
     found = [job for job in found if ARGUMENTS in job.note.description.command and start.has_base_of(job)]
@@ -151,6 +154,12 @@ def _is_elsewhere(job: StoredJob, here: JobNote) -> bool:
     return job.note.attempts.keys().isdisjoint(here.attempts)
 
 
+def _has_stopped_elsewhere(job: StoredJob, here: JobNote) -> bool:
+    """Whether ``job`` has stopped in another Slurm job than this one."""
+    has_slurm = all(any(key.startswith(SLURM_JOB) for key in one.attempts) for one in (here, job.note))
+    return has_slurm and state_of(job) is State.STOPPED and _is_elsewhere(job, here)
+
+
 def _age(job: StoredJob) -> float:
     return job.note.started_unix_s
 
@@ -165,7 +174,12 @@ class _Trials:
         peers = [job for job in jobs if job.note.process in processes or not _is_elsewhere(job, here)]
         self._peers = peers = [job for job in peers if job.note.shares(here, TASK)]
         self._trials = [job for job in trials if job in peers and job.note.shares(here, NAME)]
-        self._changes = {job.id: start.changes(job, job in passed) | _of_base(start, job) for job in peers}
+        self._found = {job.id: _differences(here, job, job in passed) for job in peers}
+        if not (is_named or SEED in here.description.hints or start.sbatch == "dependency"):
+            # Nothing tells the next job of a chain from a further run of a script that stops early.
+            for job in (job for job in peers if _has_stopped_elsewhere(job, here)):
+                self._found[job.id]["the seed, of which the script sets none"] = Change.WEIGHTS
+        self._changes = {job.id: changes_in(self._found[job.id]) | _of_base(start, job) for job in peers}
 
     def choose(self) -> Choice:
         if not (possible := list(filter(self._may_be_own, self._trials))):
@@ -186,7 +200,7 @@ class _Trials:
 
     def _answer(self, job: StoredJob, twins: Jobs) -> Choice:
         action, path = rule(self._case(job, bool(twins))), newest([job])
-        names = list(_differences(self._start.note, job, job in self._passed))
+        names = list(self._found[job.id])
         if action is Action.REFUSE:
             why = f"it differs in {some(names)}" if names else "no step of it can be repeated"
             return cannot_tell("that is still running" if job.is_alive else why, [job, *twins])
@@ -229,8 +243,7 @@ class _Trials:
         # Releases up to 0.11 have recorded no step where a loop variable told their trials apart.
         is_in_turn = job.is_old and job.note.loop == "followed" and job.note.number == here.number
         is_trusted = not has_step and (is_in_turn or (self._is_named and not has_twin))
-        # Another Slurm job with another seed may be a further run of a script that stops early.
-        is_reseeded = state is State.STOPPED and _is_elsewhere(job, here) and SEED in _differences(here, job)
+        is_reseeded = _has_stopped_elsewhere(job, here) and SEED in self._found[job.id]  # as in a sweep
         others = (one for one in self._peers if one.id != job.id)
         return Case(
             state,

@@ -8,7 +8,7 @@ import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from ftruntime.checkpoints.inventory import READ_VARIABLE, variable_digests
 from ftruntime.checkpoints.job_note import (
@@ -101,6 +101,12 @@ def slurm_attempt() -> dict[str, str]:
     """Return this process's Slurm job, with its count of requeues."""
     job = os.environ.get("SLURM_CLUSTER_NAME"), os.environ.get("SLURM_JOB_ID")
     return {f"{SLURM_JOB} {job}": str(int(os.environ.get("SLURM_RESTART_COUNT") or 0))} if job[1] else {}
+
+
+def slurm_submission() -> Literal["", "dependency", "array"]:
+    if os.environ.get("SLURM_JOB_DEPENDENCY"):
+        return "dependency"
+    return "array" if os.environ.get("SLURM_ARRAY_JOB_ID") else ""
 
 
 def restarts(attempts: Mapping[str, str], earlier: Mapping[str, str]) -> bool:

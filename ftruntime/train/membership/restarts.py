@@ -51,7 +51,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.resume.alive import Sign
 from ftruntime.resume.alone import Export, Start, cannot_tell, choose, state_of
 from ftruntime.resume.choice import Choice
-from ftruntime.resume.experiment import digests_of_file, slurm_attempt, variables_in
+from ftruntime.resume.experiment import digests_of_file, slurm_attempt, slurm_submission, variables_in
 from ftruntime.resume.table import Action, State
 from ftruntime.train.model.replica_collectives import gathered
 
@@ -320,6 +320,7 @@ class Restarts:
             taken=list(process.taken),
             is_base=process.is_base or self._given != process.given,  # or the script has set it itself
             can_test=can_test,
+            sbatch=slurm_submission(),
         )
 
     def _places(self) -> list[Path]:

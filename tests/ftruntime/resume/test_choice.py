@@ -11,6 +11,7 @@ import shutil
 import sys
 import threading
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -236,6 +237,41 @@ def test_a_new_pod_with_another_seed_is_refused_only_if_that_may_be_chosen(start
     saved = save(*starts.alone(program=Program(seed=seeds[0]))[:2])
     with pytest.raises(ConfigError, match="the seed") if seeds == (1, 2) else nullcontext():
         assert Path(starts.alone(program=Program(seed=seeds[1]))[2]).resolve() == saved
+
+
+SUBMISSIONS = {
+    "sbatch": {},
+    "chain": {"SLURM_JOB_DEPENDENCY": "afterany:7"},
+    "array": {"SLURM_ARRAY_JOB_ID": "7"},
+}
+SMALL, LARGE, NONE = (7, 8), (4_000_000, 4_000_001), (1 << 50, 1 << 51)
+
+
+@pytest.mark.parametrize(
+    ("left", "seeds", "name", "outcomes"),
+    [
+        ("break", (7, 7), "job", "continues continues continues"),
+        ("break", SMALL, "job", "begins stops begins"),
+        ("break", LARGE, "job", "begins stops begins"),
+        ("break", LARGE, "mine", "begins stops begins"),
+        ("break", NONE, "job", "stops continues stops"),
+        ("break", NONE, "mine", "continues continues continues"),
+        ("", SMALL, "job", "stops stops begins"),
+        ("", LARGE, "job", "continues continues begins"),
+        ("", NONE, "job", "continues continues continues"),
+    ],
+)
+def test_a_later_slurm_job_is_a_further_run_or_the_next_of_a_chain(starts, left, seeds, name, outcomes):
+    for (place, variables), expected in zip(SUBMISSIONS.items(), outcomes.split(), strict=True):
+        start = partial(starts.alone, name=name, FTHSDP_CHECKPOINTS=place, **variables)
+        saved = save(*start(program=Program(seed=seeds[0]), left=left, SLURM_JOB_ID=7)[:2])
+        refusal = pytest.raises(ConfigError, match=r"the seed.*BEGIN_WITH.*FTHSDP_CHECKPOINTS")
+        with refusal if expected == "stops" else nullcontext():
+            found = start(program=Program(seed=seeds[1]), SLURM_JOB_ID=8)[2]
+            assert (found and Path(found).resolve()) == (saved if expected == "continues" else ""), place
+        if expected == "stops":
+            found = start(program=Program(seed=seeds[1]), SLURM_JOB_ID=8, FTHSDP_BEGIN_WITH=saved)[2]
+            assert Path(found).resolve() == saved
 
 
 @pytest.mark.parametrize("argument", ["a.ini", "--config=a.cfg", "a.py", "@a.txt"])

@@ -231,11 +231,37 @@ def test_a_name_gives_a_stopped_job_to_no_other_slurm_job_with_another_seed(pyth
     seed = "torch.manual_seed(int(os.environ['SLURM_JOB_ID']))"
     write(tmp_path, seed=seed, interruption="break", more="job='mine'")
     first = python(tmp_path, **slurm(0, job), SLURM_STEPS_LEFT="5")
-    second = python(tmp_path, **slurm(0, job + 1))
+    second = python(tmp_path, **slurm(0, job + 1), SLURM_JOB_DEPENDENCY=f"afterany:{job}")
     assert second.status == 2 and "differs in the seed" in second.output, second.output
     (path,) = re.findall(r"FTHSDP_BEGIN_WITH=([^;]+)", second.output)
+    further = python(tmp_path, **slurm(0, job + 2))
+    assert (further.status, further.printed("began")) == (0, ["0"]), further.output
     named = python(tmp_path, **slurm(0, job + 1), FTHSDP_BEGIN_WITH=path)
     assert (named.status, named.printed("began")) == (0, [saved_step(first)]), named.output
+
+
+# Only the script's own file says which trial it is.
+ENTRIES = {
+    "rate": {"lr": "entry / 100"},
+    "batch": {"more": "accumulation=entry"},
+    "model": {"model": "nn.Linear(8, entry)"},
+    "data": {"data": "rows * entry"},
+    "seed": {"seed": "torch.manual_seed(entry)"},
+}
+
+
+@pytest.mark.parametrize("entry", ENTRIES)
+def test_the_next_entry_of_a_queue_does_not_continue_an_interrupted_one(python, tmp_path, entry):
+    write(tmp_path, **ENTRIES[entry], before="entry = int(Path('queue').read_text())")
+    (tmp_path / "queue").write_text("1")
+    first = python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
+    (tmp_path / "queue").write_text("2")
+    if entry != "seed":  # a requeue of the only job may draw another
+        assert python(tmp_path, **slurm(1)).status == 2
+    other = python(tmp_path, **slurm(0, 8))
+    assert (other.status, other.printed("began")) == ((2, []) if entry == "seed" else (0, ["0"]))
+    (tmp_path / "queue").write_text("1")
+    assert python(tmp_path, **slurm(0, 9)).printed("began") == [saved_step(first)]
 
 
 def test_a_script_that_writes_maxsize_for_never_continues(python, tmp_path):
