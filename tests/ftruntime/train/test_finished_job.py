@@ -251,7 +251,7 @@ def test_a_refused_launch_changes_nothing_that_is_stored(replicas, tmp_path, cap
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", ["1", "2", "2-1"])
 def test_an_extended_job_restarts_although_its_script_changes_weights_before_the_loop(ranks, tmp_path):
     def main(until, rate):
         model = torch.nn.Linear(1, 1, bias=False)
@@ -265,7 +265,7 @@ def test_an_extended_job_restarts_although_its_script_changes_weights_before_the
             (tmp_path / "model").write_text(str(model.weight.item()))
 
     for until, rate, weight in ((1, 0.1, 0.8), (2, 0.2, 0.9 * 0.6), (3, 0.2, 0.9 * 0.6**2)):
-        run_job(partial(main, until, rate), ranks, tmp_path, replicas=1)
+        run_job(partial(main, until, rate), int(ranks[0 if until == 1 else -1]), tmp_path, replicas=1)
         assert float((tmp_path / "model").read_text()) == pytest.approx(weight)
 
 
