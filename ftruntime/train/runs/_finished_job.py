@@ -143,8 +143,9 @@ class FinishedJob:
             if not self._has_ended:
                 self._other.check(self._me)
         self._is_stored = resumed.joins or bool(previous and loaded.state and not request.constants(previous))
+        is_only = alone is None and self._me.replicas == 1 and not self._me.layouts
         # Otherwise its replicas must agree on a state now, which takes writes.
-        holds_own_state = self._is_stored or (previous and self._me.replicas == 1 and not self._me.layouts)
+        holds_own_state = self._is_stored or (previous and is_only and not loaded.warnings)
         rates = rate_changes(previous, self._own, self._schedulers) if previous else []
         is_in_doubt = self._has_ended or alone is State.STOPPED or (self._other and self._other.case.changes)
         self.may_refuse = bool(
@@ -159,7 +160,7 @@ class FinishedJob:
         if not self.may_refuse:
             act()
             return
-        if not (self._put_off or self._is_stored or self._is_alone):
+        if not (self._put_off or self._is_stored):
             self._initial = copy_of(self._resumed.request.trainee)
         self._put_off.append(act)
 

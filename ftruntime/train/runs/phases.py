@@ -194,8 +194,8 @@ class Phase:
             raise SystemExit(0)
         if not end.checkpoint:
             raise ConfigError(
-                "a second Trainer needs the last step of the first, and that is not saved: remove "
-                "save_last=False, or repair the folder of checkpoints"
+                f"a second Trainer needs the last step of the first, and step {end.step} is not saved: "
+                "remove save_last=False, or repair the folder of checkpoints"
             )
         folder = self._folder(end)
         if self.end is None:
