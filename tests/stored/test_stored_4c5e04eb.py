@@ -36,8 +36,8 @@ def stored(release, tmp_path_factory):
 
 
 def early_ends(folder):
-    (run,) = folder.glob("saved/*/initial")
-    return early_ends_in(run.parent)
+    ends = (end for run in folder.glob("saved/*/") for end in early_ends_in(run))
+    return sorted(ends, key=lambda end: steps_of([end]))
 
 
 def steps_of(checkpoints):

@@ -146,10 +146,11 @@ def test_replicas_are_admitted_although_their_gradients_have_changed(tmp_path, s
 
     restarts = [one for one in read_history(folder / "run/lives").failures if one.outcome == "restarted"]
     assert [one.replica for one in restarts] == ([1] if second_replica == "killed" else []), job.output
-    assert len(baselines) == REPLICAS * RANKS
-    for file, then in baselines.items():
-        now = read_note(file, Baseline)
-        assert now.accepted.mismatch(then.accepted) and not (now.pending or now.varies), job.output
+    # The totals have grown since that release, so the job continues in a new run, with baselines of its own.
+    new = set(folder.rglob("baselines/*.json")) - baselines.keys()
+    assert len(baselines) == len(new) == REPLICAS * RANKS
+    for now in (read_note(file, Baseline) for file in new):
+        assert now.accepted and not (now.pending or now.varies), job.output
 
     steps = sorted(computed(folder, 0) + computed(folder, 1))
     assert steps[0][0] == STORED_STEP
