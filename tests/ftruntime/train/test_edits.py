@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+import threading
 from functools import partial
 from pathlib import Path
 
@@ -36,6 +37,7 @@ def train(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "excepthook", sys.excepthook)
 
     def train(*arguments, **options):
+        vars(threading.main_thread()).pop("_fthsdp_process", None)  # each start is a new process
         if saved := recorded(tmp_path):
             monkeypatch.setenv("FTHSDP_BEGIN_WITH", str(max(saved, key=step_in)))
         try:
