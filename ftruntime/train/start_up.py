@@ -387,7 +387,7 @@ class StartUp:
         elif (run := self._resumed.predecessor) is not None:
             self._seeds = JobSeeds.of(run.config)
         apply_seeds(self._seeds, self._feed, trainee)
-        if isinstance(self._feed, IndexedFeed) and resumed.rules:
+        if isinstance(self._feed, IndexedFeed) and resumed.rules and same_data:
             with final_refusals():
                 self._feed.confirm_changes(self._begins_job)
         config = self._with_data(program, same_data)

@@ -24,6 +24,8 @@ from torch import Tensor, strided
 
 from ftruntime.protocol.errors import ConfigError
 
+from .content import seeded
+
 _DEPTH: Final = 2  # of objects within a dataset, as in ``subset.dataset.transform.size``
 _ENTRIES: Final = 16  # that are compared of each dict, list or array
 _PLAIN: Final = (int, float, str, type(None))
@@ -98,8 +100,18 @@ def confirm_repeat(dataset: Any, epoch: int, enter: Callable[[int], object], own
             raise ConfigError(
                 f"{owner} gives the dataset another {name} each time that epoch {epoch} begins, so replicas "
                 "would repeat and skip rows: compute it in set_epoch from the epoch alone, as in "
-                "rows = random.Random(epoch).sample(all_rows, len(all_rows))"
+                "rows = random.Random(epoch).sample(all_rows, len(all_rows)). If the rows may differ, pass "
+                'config={"same_data": False}'
             )
+
+
+def confirm_own_epoch(dataset: Any, epoch: int) -> None:
+    """Do ``confirm_repeat`` for the dataset's own ``set_epoch``. That may close files or write to large
+    arrays, which nothing could undo, so ``epoch`` must be the one that is read next."""
+    with seeded():
+        for number in range(epoch + 1):
+            dataset.set_epoch(number)
+        confirm_repeat(dataset, epoch, dataset.set_epoch, "the dataset's set_epoch")
 
 
 def _glimpse_of(value: Any, depth: int) -> Any:

@@ -318,12 +318,14 @@ class ReplayedOrder:
     def _after(self, mark: EpochMark) -> _Cursor | None:
         """List the epoch of ``mark`` directly. Return the cursor after it, if the mark is confirmed."""
         cursor = _Cursor(self._copy(self._unused), mark.epoch, mark.start)
+        refused = self._refused_change
         try:
             with self._changes.trial():
                 epoch = self._next(cursor)
                 if self._mark(cursor, epoch) != mark:
                     raise LookupError(mark)
         except Exception:  # the script's code too may raise anything if it misses an epoch
+            self._refused_change = refused  # without the earlier epochs, the trial shows nothing about that
             return None
         self._keep(epoch)
         return cursor

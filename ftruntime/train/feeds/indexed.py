@@ -24,7 +24,7 @@ from ftruntime.protocol.ledger import Ledger, SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
-from ._dataset_changes import DatasetChanges, confirm_repeat
+from ._dataset_changes import confirm_own_epoch
 from ._epoch_marks import EpochMarks
 from ._pass_order import PassOrder
 from ._sampler_shares import REMEDY, confirmed
@@ -85,6 +85,7 @@ class IndexedFeed(Feed):
     reuses_count = False  # whether an earlier start has counted the epochs
     _values: SamplerValues | None = None
     _changes = 0  # of those values
+    _confirms_changes = False  # of the dataset
     _follow: Callable[[], None] | None = None  # while the step's batches may depend on them
     _may_differ = False  # between replicas, so that no samples are compared
     _accepts_any = False  # whether the script has said so, or draws its data without a seed
@@ -131,19 +132,11 @@ class IndexedFeed(Feed):
     def confirm_changes(self, begins_job: bool) -> None:
         """Raise ConfigError, now or in a later epoch, if ``set_epoch`` or a listing changes the dataset in a
         way that another process could not repeat. Call it after ``set_seeds``."""
-        tried_epochs = min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) if begins_job else 0
         if isinstance(self._order, ReplayedOrder):
-            self._order.confirm_changes(tried_epochs)
-        dataset: Any = self._loader.dataset
-        if tried_epochs and hasattr(dataset, "set_epoch"):
-            undo = DatasetChanges(dataset).undoing()
-            with seeded():
-                with suppress(LookupError, OSError):  # the script may stop before an epoch that has no data
-                    for epoch in range(tried_epochs):
-                        dataset.set_epoch(epoch)
-                        confirm_repeat(dataset, epoch, dataset.set_epoch, "the dataset's set_epoch")
-                dataset.set_epoch(0)  # for what ``undo`` does not see
-            undo()
+            self._order.confirm_changes(min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) * begins_job)
+        self._confirms_changes = True
+        if begins_job and hasattr(self._loader.dataset, "set_epoch"):
+            confirm_own_epoch(self._loader.dataset, 0)
 
     def confirm_shares(self) -> None:
         """Take the sampler as it is, unless the ranks confirm its shares. All ranks call it together."""
@@ -412,6 +405,7 @@ class IndexedFeed(Feed):
         first = order.excerpt(fillers) if isinstance(order, ReplayedOrder) else order
         reader = _Reader(self._loader, first, self._seed, self.batch, max_damaged, self._last_epoch, shared)
         reader.dataset_epoch = order.dataset_epoch if isinstance(order, ReplayedOrder) else None
+        reader.confirms_changes = self._confirms_changes
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
         self._prefetcher = Prefetcher(reader, self._loader, depth, self._worker_seed(config))
@@ -719,6 +713,7 @@ class _Reader(Dataset[Any]):
     ranks read the same batch."""
 
     dataset_epoch: DatasetEpoch | None = None
+    confirms_changes = False
 
     def __init__(
         self,
@@ -776,6 +771,8 @@ class _Reader(Dataset[Any]):
             if self.dataset_epoch is not None and order is not self._order and isinstance(order, Excerpt):
                 self.dataset_epoch.enter(epoch, order.listing_seed)
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
+                if epoch == 1 and self.confirms_changes:  # the first epoch may leave the dataset as it is
+                    confirm_own_epoch(self._dataset, epoch)
                 self._dataset.set_epoch(epoch)
             self._epoch = epoch
             given: list[Any] = [index for _, index in located if index is not None]  # None leaves a gap

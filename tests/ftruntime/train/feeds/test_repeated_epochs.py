@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader
 from fthsdp import ConfigError, Trainer
 from ftruntime.train.feeds import feed_of
 from tests.ftruntime.train.feeds.fed import FedJob
+from tests.ftruntime.train.feeds.test_epoch_marks import restart_and_step
 
 ROWS = range(42)
 
@@ -133,9 +134,11 @@ def test_replicas_that_lag_restart_and_roll_back_train_each_row_once_in_an_epoch
         ("size", "data.size += 8"),
     ],
 )
-def test_a_change_that_builds_on_the_last_one_is_refused_before_the_first_step(kind, name, edit):
+def test_a_change_that_builds_on_the_last_one_is_refused_before_it_is_trained(kind, name, edit):
+    # A dataset's own second epoch is not tried early. It begins in the fourth step.
+    steps = 4 if kind is OwnEpochs and name in ("rows", "tensor") and "shuffle" not in edit else 1
     with pytest.raises(ConfigError, match=f"another {name}.* from the epoch alone"):
-        trained_rows(loader_of(kind, edit), 1)
+        trained_rows(loader_of(kind, edit), steps)
 
 
 @pytest.mark.parametrize(("steps", "epochs"), [(1, 5), (14, None)], ids=["counted", "endless"])
@@ -143,3 +146,51 @@ def test_such_a_change_in_a_later_epoch_is_refused_before_that_is_trained(steps,
     loader = loader_of(InSetEpoch, "if epoch == 3: random.Random(0).shuffle(data.rows)")
     with pytest.raises(ConfigError, match="another rows each time that epoch 3"):
         trained_rows(loader, steps, epochs=epochs)
+
+
+class Shards(Data):
+    """Keeps the file of its epoch open, and adds an offset in place from the second epoch on."""
+
+    def __init__(self, folder):
+        self.folder, self.epoch, self.file, self.offset = folder, 0, (folder / "0").open("rb"), np.zeros(1)
+
+    def set_epoch(self, epoch):
+        if epoch:
+            self.offset[:] = 1000
+        if epoch != self.epoch:
+            self.file.close()
+            self.epoch, self.file = epoch, (self.folder / str(epoch)).open("rb")
+
+    def __getitem__(self, index):
+        self.file.seek(index)
+        return self.file.read(1)[0] + int(self.offset[0])
+
+
+def test_a_dataset_is_not_given_an_epoch_before_its_time(tmp_path):
+    for epoch in range(2):
+        (tmp_path / str(epoch)).write_bytes(bytes(100 * epoch + row for row in ROWS))
+    rows = trained_rows(DataLoader(data := Shards(tmp_path), 6), 7)
+    data.file.close()
+    assert rows == [*ROWS, *(1100 + row for row in ROWS)]
+
+
+@KINDS
+def test_random_rows_in_each_epoch_are_accepted_if_the_data_may_differ(kind):
+    loader = loader_of(kind, "data.rows = random.choices(range(1000), k=42)")
+    rows = trained_rows(loader, 7, config={"same_data": False})
+    assert len(rows) == 84 and rows[:42] != rows[42:]
+
+
+@pytest.mark.parametrize("edit", ["if epoch == 5: data.size = 3", "if epoch % 5 == 0: data.size = epoch"])
+def test_a_restart_is_not_refused_for_a_change_in_an_epoch_that_it_tries_to_skip(edit, tmp_path):
+    edit = f"data.epoch = epoch\n{edit}"
+
+    def make():
+        feed = feed_of(loader_of(InSetEpoch, edit))
+        feed.confirm_changes(begins_job=False)
+        return feed
+
+    with closing(FedJob(make, 1, 1, 6, tmp_path)) as job:
+        restart_and_step(job.run(47))
+        job.run(8)
+    assert job.values() == plain_rows(loader_of(InSetEpoch, edit), 8)
