@@ -4,6 +4,7 @@ data streams."""
 from __future__ import annotations
 
 import copy
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -111,6 +112,7 @@ class IndexedFeed(Feed):
             # If drop_last leaves no whole batch, a stored job can go on only with batches that span epochs.
             self.state.needed = frozenset(KEYS if self._order.places else ())
         self._prefetcher: Prefetcher | None = None
+        self._whole_steps: Prefetcher | None = None
         self._span: tuple[int, int] | None = None  # the samples that were last needed
         self._epoch: int | None = None  # of the last step
         self._newest_epoch = 0
@@ -533,6 +535,7 @@ class IndexedFeed(Feed):
         def read(restarts: bool = True) -> None:
             if restarts and self._prefetcher is not None:
                 self._prefetcher.restart()
+                self._close_whole_steps()
             fresh = self._batches(ranges, plan)
             batches[: len(fresh)] = fresh
             self._attributes = self._present_attributes()
@@ -569,10 +572,22 @@ class IndexedFeed(Feed):
             return None
         first = self._striping.number(ranges[0].stream, ranges[0].start)
         first -= first % self._global_batch
+        if self._whole_steps is None:  # requests that it has not foreseen would make the other start over
+            self._whole_steps = self._prefetcher.twin(self._global_batch // self._share.ranks // self.batch)
+        requests = list(map(self._request, self._part_of_step(first)))
+        later = range(first + self._global_batch, self._total or sys.maxsize, self._global_batch)
+        forecast = self._forecast(chain.from_iterable(map(self._part_of_step, later)))
+        return [batch for batch, _ in self._whole_steps.get(requests, forecast) if batch is not None]
+
+    def _part_of_step(self, first: int) -> list[Numbers]:
         end = min(first + self._global_batch, self._total or first + self._global_batch)
         starts = range(first + self._share.part * self.batch, end, self._share.ranks * self.batch)
-        requests = [self._request(tuple(range(at, min(at + self.batch, end)))) for at in starts]
-        return [batch for batch, _ in self._prefetcher.get(requests, iter(())) if batch is not None]
+        return [tuple(range(at, min(at + self.batch, end))) for at in starts]
+
+    def _close_whole_steps(self) -> None:
+        if self._whole_steps is not None:
+            self._whole_steps.close()
+            self._whole_steps = None
 
     def _fetched(
         self, ranges: Sequence[SampleRange], plan: Plan | None, skip: Callable[[list[Damage]], None]
@@ -581,7 +596,8 @@ class IndexedFeed(Feed):
         wanted = list(self._numbers(ranges)) or [()] * (
             self._ramp is not None
         )  # a filler, if all slots are empty
-        results = self._prefetcher.get(list(map(self._request, wanted)), self._forecast(plan))
+        forecast = self._forecast(self._numbers(self._upcoming(plan)))
+        results = self._prefetcher.get(list(map(self._request, wanted)), forecast)
         for batch, damages in results:
             skip(damages)
             if batch is None:
@@ -604,8 +620,8 @@ class IndexedFeed(Feed):
         located = {number: order.locate(number) for number in numbers}
         return _Request(numbers, Excerpt(located, order.of_batches), self._changes)
 
-    def _forecast(self, plan: Plan | None) -> Iterator[_Request]:
-        for numbers in self._numbers(self._upcoming(plan)):
+    def _forecast(self, batches: Iterable[Numbers]) -> Iterator[_Request]:
+        for numbers in batches:
             try:
                 request = self._request(numbers)
             except Exception:  # the script may stop before the epoch in which its sampler raises
@@ -667,6 +683,7 @@ class IndexedFeed(Feed):
     def close(self) -> None:
         if self._prefetcher is not None:
             self._prefetcher.close()
+        self._close_whole_steps()
 
     def _numbers(self, ranges: Iterable[SampleRange]) -> Iterator[Numbers]:
         for stream, start in self._microbatches(ranges):

@@ -24,6 +24,7 @@ class Prefetcher:
         if seed:
             generator.manual_seed(seed)
         self._requests = _Requests()
+        self.twin = partial(Prefetcher, reader, loader, seed=seed)  # has its own workers, and takes a depth
         workers: dict[str, Any] = {}
         if loader.num_workers:
             workers = {
