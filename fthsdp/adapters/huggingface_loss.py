@@ -142,7 +142,8 @@ class Losses:
         if (total := self._step_labels) is None:
             return labels
         # After skipped samples or a change of size, the counted batch may be one next to the step's own.
-        return torch.where(labels <= total, total / (self._rounds * self._processes), labels)
+        fits = torch.as_tensor(labels) <= total  # an override may count in Python
+        return torch.where(fits, total / (self._rounds * self._processes), labels)
 
     def train(self, step: Step, inputs: Any) -> None:
         """Run forward and backward on one microbatch."""

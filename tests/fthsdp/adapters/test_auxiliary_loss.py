@@ -91,3 +91,14 @@ def test_a_stream_trains_as_in_a_stock_run(replicas, varies, tmp_path):
 def test_replicas_refuse_a_stream_whose_microbatches_differ_in_their_labels(tmp_path):
     with pytest.raises(SystemExit, match=r"labels, so replicas cannot weigh .* use one replica"):
         weights(tolerant(2), Stream(rows_of() * 2), tmp_path, 2, 1)
+
+
+def test_a_trainer_that_counts_labels_in_python_trains_as_the_stock_one(tmp_path):
+    class Counts(transformers.Trainer):
+        def get_batch_samples(self, *given):
+            batches, labels = super().get_batch_samples(*given)
+            return batches, int(labels)
+
+    expected = weights(Counts, rows_of(), tmp_path / "stock", 1, 1)
+    found = weights(fault_tolerant(Counts), rows_of(), tmp_path / "job", 1, 1)
+    torch.testing.assert_close(found, expected, rtol=0, atol=2e-5)
