@@ -50,6 +50,45 @@ class StepChecks:
                     raise error(flags.index(True))
 
 
+class FirstUse:
+    """Calls a function just before the script first uses one of some gradients. A step that leaves them alone
+    then needs no check, and any other can have a whole one.
+
+    Until then the gradients have a subclass of their type. Python and torch look up an attribute for any use.
+    """
+
+    def __init__(self) -> None:
+        self._subclasses: dict[type, type] = {}
+        self._types: list[tuple[Tensor, type]] = []
+        self._callback: Callable[[], object] | None = None
+
+    def watch(self, gradients: Iterable[Tensor], callback: Callable[[], object]) -> None:
+        self.cancel()
+        self._types, self._callback = [(gradient, type(gradient)) for gradient in gradients], callback
+        for gradient, kind in self._types:
+            gradient.__class__ = self._subclasses.get(kind) or self._subclass(kind)
+
+    def cancel(self) -> None:
+        types, self._types, self._callback = self._types, [], None
+        for gradient, kind in types:
+            gradient.__class__ = kind
+
+    def happen(self) -> None:
+        callback = self._callback
+        self.cancel()
+        if callback is not None and not torch.compiler.is_compiling():  # the compiler inspects ``param.grad``
+            callback()
+
+    def _subclass(self, kind: type) -> type:
+        def look_up(gradient: Tensor, name: str) -> object:
+            gradient.__class__ = kind
+            self.happen()
+            return getattr(gradient, name)
+
+        self._subclasses[kind] = type(kind.__name__, (kind,), {"__slots__": (), "__getattribute__": look_up})
+        return self._subclasses[kind]
+
+
 class Checksums:
     """Finds out whether a step writes to gradients that autograd has finished, as a hook may."""
 
@@ -91,15 +130,17 @@ class Checksums:
         return any(map(bool, self._writes))
 
     def _checksum(self, param: Tensor) -> Tensor | None:
-        """Return the sum of a gradient's elements, which unlike their norm shows a change of sign."""
         if param.grad is None:
             return None
         values = elements_of(param.grad).detach()
-        if self._checks.reads_samples:
-            values = sample_of(values)
-        if values.is_cpu and values.dtype == torch.bfloat16 and values.ndim > 1:
-            values = values.sum(-1)  # a CPU would first convert all elements, which takes ten times as long
-        return values.sum(dtype=torch.float32)
+        return sum_of(sample_of(values) if self._checks.reads_samples else values)
+
+
+def sum_of(values: Tensor) -> Tensor:
+    """Return the sum of ``values``, which unlike their norm shows a change of sign or of one element."""
+    if values.is_cpu and values.dtype == torch.bfloat16 and values.ndim > 1:
+        values = values.sum(-1)  # a CPU would first convert all elements, which takes ten times as long
+    return values.sum(dtype=torch.float32)
 
 
 def elements_of(gradient: Tensor) -> Tensor:

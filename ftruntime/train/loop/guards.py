@@ -1,9 +1,9 @@
 """Raises ConfigError if a training loop modifies the state or the gradients, as by ``optimizer.step()``.
 
 The loop's body may run twice, or not at all in a replica that catches up, so it must only compute gradients.
-Changes are detected by tensor version counters. Writes through ``.data`` bypass the counters, so gradient
-norms are compared too (``StepChecks.reads_all``). In a process's first steps, the norms of the state tensors
-are also compared. Any other change is left to the comparison of replicas (design 3.10).
+Changes are detected by tensor version counters. Writes through ``.data`` bypass the counters, so a step that
+uses its gradients also compares their norms. In a process's first steps, the norms of the state tensors are
+compared too. Any other change is left to the comparison of replicas (design 3.10).
 
 A mistake with which replicas stay equal, but train another model than the plain loop, ends a new job in its
 first steps. Later, or in a job of an earlier release, it gets a warning (``StateGuards.report``).
@@ -17,7 +17,7 @@ import gc
 import inspect
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from types import FrameType
 from typing import Any, Final
 
@@ -46,7 +46,7 @@ from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
 
-from ._gradient_checks import elements_of, sample_of
+from ._gradient_checks import FirstUse, elements_of, sum_of
 from .body import Body
 from .forgotten import ForgottenState
 from .gradients import Gradients
@@ -215,8 +215,9 @@ class Guards(StateGuards):
         self._collected = {id(p.param) for g in groups if named or g.module is not None for p in g.pieces}
         body.gradients.around_named_pass = self._around_named_pass
         self._alone = alone
-        self._compares_norms = bool(self._collected) or not alone
-        self._norms: Tensor | None = None  # of ``_grads`` after the step's last loss
+        self._needs_norms = bool(self._collected) or not alone
+        self._norms: Tensor | None = None  # of ``_grads`` after a pass, before the script has used them
+        self._first_use = FirstUse()
         tables = enumerate(one.param_groups for one in trainee.optimizers.all)
         self._optimizer_of = {id(p): at for at, table in tables for group in table for p in group["params"]}
         self._reached: set[int | None] = set()  # the optimizers whose parameters the present pass has reached
@@ -260,6 +261,7 @@ class Guards(StateGuards):
     def _arrived(self, param: Tensor) -> None:
         if self._step is None:
             return
+        self._first_use.cancel()
         if (grad := param.grad) is not None:
             if not self._gradients.in_backward:
                 if self._trainee.scaler is not None:
@@ -311,12 +313,13 @@ class Guards(StateGuards):
         """Raise ConfigError if the wrapped block steps the optimizer, clips, or modifies gradients or
         state."""
         self._step = step
-        step.after_loss = self._check_second_loss
+        step.after_loss = self._after_loss
         with _before_steps(self._trainee, self._refuse_step) as stack:
             self._begin(step, stack)
             # Its foreach kernels leave the version of a DTensor as it is.
             stack.enter_context(before_clipping(self._refuse_clipping))
-            stack.enter_context(around_backward(self._gradients.any_backward))
+            stack.enter_context(around_backward(self._around_pass))
+            stack.callback(self._first_use.cancel)
             if self._gradients.overlap and not self._alone:
                 stack.enter_context(graphs_cut_at(bucket_groups.PLAIN_BYTES))
             if self._trainee.scaler is not None:
@@ -340,8 +343,19 @@ class Guards(StateGuards):
         self._check_gradients()
         self.check_state()
 
+    def _around_pass(self, root: Any) -> AbstractContextManager[None]:
+        self._first_use.cancel()
+        if self._collected.issuperset(self._grads):  # other gradients still accumulate, as under ``no_sync``
+            self._compare_norms()
+        return self._gradients.any_backward(root)
+
+    def _after_loss(self, first: bool) -> None:
+        self._check_second_loss(first)
+        if self._collected and not self._gradients.step.is_at_last:  # the buckets would miss a write
+            self._watch_gradients()
+
     def _after_last_loss(self, rest_of_body: ExitStack) -> None:
-        self._take_norms()
+        self._watch_gradients()
         if self._gradients.overlap and not self._alone:
             rest_of_body.close()  # the last microbatch may have had a loss before
             rest_of_body.enter_context(before_evaluation(self._make_room))
@@ -420,24 +434,42 @@ class Guards(StateGuards):
     def _around_named_pass(self) -> Iterator[None]:
         self._check_gradients()
         yield
-        self._take_norms()
+        self._watch_gradients()
 
-    def _take_norms(self) -> None:
-        """Record the norms of the gradients after a pass, to notice if the script changes them."""
+    def _watch_gradients(self) -> None:
+        """Prepare to notice if the script changes the gradients that a pass has left."""
         for key in self._collected.intersection(self._grads):
             if self._grads[key][0].grad is None:
                 del self._grads[key]
-        checks = self._gradients.outcome.checks
-        self._is_sampled = checks.reads_samples  # a later pass may change it
-        is_due = self._compares_norms and (checks.reads_all or self._is_sampled)
-        self._norms = self._present_norms() if is_due and self._grads else None
+        self._norms = None
+        if self._needs_norms and self._grads:
+            device = self._trainee.device
+            stream = nullcontext() if device.type == "cpu" else torch.accelerator.current_stream(device)
+            grads = (grad for _, grad, _ in self._grads.values())
+            self._first_use.watch(grads, functools.partial(self._take_norms, stream))
+            # The script may have kept a view of a gradient from within a pass.
+            if self._gradients.is_check_due and self._gradients.step.is_at_last:
+                self._first_use.happen()
+
+    def _take_norms(self, stream: AbstractContextManager[object]) -> None:
+        with stream:  # the script may be on another
+            self._norms = self._present_norms()
 
     def _present_norms(self) -> Tensor:
-        values = [elements_of(grad) for _, grad, _ in self._grads.values()]
-        norms = torch._foreach_norm(list(map(sample_of, values)) if self._is_sampled else values)
-        return torch.stack(norms).nan_to_num()
+        """Return a row of norms and a row of sums. The gradient of a softmax sums to 0 at any scale."""
+        values = [elements_of(grad).detach() for _, grad, _ in self._grads.values()]
+        return torch.stack([*torch._foreach_norm(values), *map(sum_of, values)]).view(2, -1).nan_to_num()
+
+    def _compare_norms(self) -> None:
+        if self._norms is not None:
+            params = [param for param, _, _ in self._grads.values()]
+            changed = (self._norms != self._present_norms()).any(0)
+            checks = self._gradients.outcome.checks
+            checks.refuse_if(changed, lambda index: self._changed_gradient(params[index]))
+        self._norms = None
 
     def _check_gradients(self) -> None:
+        self._first_use.cancel()
         all_dropped = all(
             param.grad is None for param, _, _ in self._grads.values()
         )  # a harmless zero_grad()
@@ -449,12 +481,7 @@ class Guards(StateGuards):
             elif grad._version != version:
                 self._check_accumulated(param)
                 raise self._changed_gradient(param)
-        if self._norms is not None:
-            params = [param for param, _, _ in self._grads.values()]
-            changed = self._norms != self._present_norms()
-            checks = self._gradients.outcome.checks
-            checks.refuse_if(changed, lambda index: self._changed_gradient(params[index]))
-        self._norms = None
+        self._compare_norms()
         self._grads.clear()
         for tensor, name in self._trainee.outside.items():
             if tensor.grad is not None:

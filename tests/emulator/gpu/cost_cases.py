@@ -17,7 +17,6 @@ from emulator.gpu.timing.recording import LAUNCH
 from fthsdp import ConfigError, RandomBatches, Trainer, replica_mesh
 from ftruntime.ftar import backends
 from ftruntime.train._torch_patches import fused_on_shards
-from ftruntime.train.loop import gradients
 from ftruntime.train.model.device_checksums import checksums_of
 
 from .cases import run_cases, sum_as_several_replicas_do
@@ -77,8 +76,7 @@ def case_the_checksums_of_many_tensors_take_one_wait_and_equal_those_on_the_host
     assert checksums_of(mixed) == checksums_of(parts) and len(waits) == 1, waits
 
 
-def case_a_gradient_that_a_checked_step_changes_through_data_is_refused_before_its_commit():
-    gradients.CHECK_EVERY_STEPS = 5
+def case_a_gradient_that_any_step_changes_through_data_is_refused_before_its_commit():
     model = network(3)
     job = trainer_of(model)
     with pytest.raises(ConfigError, match=r"the gradient of 1\.bias was changed before replicas summed it"):

@@ -11,11 +11,13 @@ import torch
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torch.testing import assert_close
 from torch.utils.data import DataLoader
 
 from fthsdp import ConfigError, JobSize, RandomBatches, Repeated, Sharded, Trainer, job_size
 from ftruntime.train.feeds.ramp import Ramp
+from ftruntime.train.loop.guards import Guards
 
 from .scripts import loader, loss_of, network, train, two_optimizers
 from .test_gradient_scale import whole
@@ -151,18 +153,67 @@ def test_a_change_of_a_gradient_that_is_in_its_bucket_already_is_refused(mesh, n
                 change(model[2].weight)
 
 
-@pytest.mark.parametrize("part", [slice(None), 77, (slice(None), 5)], ids=["all", "row", "column"])
-def test_a_large_model_on_a_cpu_finds_a_write_through_data_in_any_step(monkeypatch, part):
-    monkeypatch.setattr("ftruntime.train.loop.gradients.CHEAP_ELEMENTS", 0)
+RARE_WRITES = {
+    "all": lambda grad: grad.data.zero_(),
+    "one element": lambda grad: getattr(grad, "to_local", grad.detach)().data[3, 5].zero_(),
+    "sign": lambda grad: grad.data.neg_(),
+    "foreach": lambda grad: torch._foreach_mul_([grad.data], 0.5),
+    "numpy": lambda grad: getattr(grad, "to_local", grad.detach)().numpy()[3].fill(0),
+}
+
+
+def use_a_gradient_once(mesh, form, use, microbatch):  # noqa: F811
+    torch.manual_seed(0)
     model = nn.Linear(256, 256)
-    job = Trainer(model, torch.optim.SGD(model.parameters()), loader(), losses={"all": model})
+    name = "all" if form == "named" else None
+    model = model if name else fully_shard(model, mesh=mesh)
+    optimizer = torch.optim.SGD(model.parameters())
+    job = Trainer(model, optimizer, loader(), accumulation=2, losses=name and {name: model})
+    for step in job.steps(6):
+        for index, _ in enumerate(step):
+            step.backward((model(torch.ones(256)) * torch.arange(256)).mean(), name=name)
+            if (step.number, index) == (4, microbatch):
+                use(model.weight.grad)
+    return getattr(model.weight, "to_local", model.weight.detach)()
+
+
+@pytest.mark.parametrize("write", RARE_WRITES)
+@pytest.mark.parametrize(("form", "microbatch"), [("named", 1), ("FSDP", 1), ("FSDP", 0)])
+def test_a_rare_write_to_a_gradient_is_refused(monkeypatch, mesh, form, microbatch, write):  # noqa: F811
+    monkeypatch.setattr("ftruntime.train.loop.gradients.CHEAP_ELEMENTS", 0)
     with pytest.raises(ConfigError, match="gradient of weight was changed"):
-        for step in job.steps(6):
-            for _ in step:
-                step.backward(model(torch.ones(256)).mean(), name="all")
-                if step.number == 4:
-                    model.weight.grad.data[part] = 0
-    assert step.number == 4
+        use_a_gradient_once(mesh, form, RARE_WRITES[write], microbatch)
+
+
+@pytest.mark.parametrize("form", ["named", "FSDP"])
+def test_a_step_may_read_a_gradient_or_write_what_it_holds(mesh, form):  # noqa: F811
+    def use(grad):
+        assert type(copy.deepcopy(grad)) is type(grad) and type(grad) in (torch.Tensor, DTensor)
+        grad.data.clamp_(-1e9, 1e9)
+
+    for reads in (use, torch.linalg.vector_norm, lambda grad: nn.utils.get_total_norm([grad])):
+        assert use_a_gradient_once(mesh, form, reads, 1).equal(use_a_gradient_once(mesh, form, id, 1))
+
+
+def test_a_step_that_leaves_its_gradients_alone_does_not_read_them(monkeypatch, mesh):  # noqa: F811
+    steps, present_norms = set(), Guards._present_norms
+    monkeypatch.setattr(Guards, "_present_norms", lambda self: steps.add(self._number) or present_norms(self))
+    use_a_gradient_once(mesh, "FSDP", torch.sum, 1)
+    assert steps == {0, 1, 4}
+
+
+def test_a_model_may_be_compiled_for_an_evaluation_after_the_backward_pass():
+    model, plain = network(), network()
+    compiled = torch.compile(model, backend="eager")
+    job = Trainer(model, two_optimizers(model), loader(), losses={"all": model})
+    for step in job.steps(6):
+        for x, y in step:
+            step.backward(loss_of(model, x, y), name="all")
+        if step.number == 4:
+            with torch.no_grad():
+                assert compiled(x).equal(model(x))
+    train(plain, two_optimizers(plain), until=6)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
 
 
 def test_a_replica_that_has_left_its_loop_serves_the_state_that_it_had(monkeypatch):
