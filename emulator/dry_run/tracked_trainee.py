@@ -93,10 +93,10 @@ class TrackedTrainee:
         return [(name, self._for_driver(view)) for name, view in self._trainee.compared()]
 
     def sample_state(self) -> StateSample | None:
-        sample = self._trainee.sample_state()
-        if sample is not None and self.place.on_cpu:
-            return sample._replace(block=sample.block.cpu().numpy())
-        return sample
+        if (sample := self._trainee.sample_state()) is None:
+            return None
+        block = sample.block.cpu().numpy() if self.place.on_cpu else sample.block
+        return sample._replace(block=block, request_check=None)  # large tensors have no values to sum
 
     def turns(self) -> list[int]:
         return self._trainee.turns()

@@ -89,12 +89,15 @@ class StateSample(NamedTuple):
     """Some bytes of a state, in one ``block``. ``places`` says where they lie in a copy of the whole state,
     for each tensor by name. ``find_write`` looks for changes that the sample can miss, and returns the name
     of one or ""; it may wait for the device. ``is_written`` says whether the host knows of a write, in this
-    step or an earlier one, and never calls the device."""
+    step or an earlier one, and never calls the device. ``request_check`` says that a copy begins. Once that
+    is made, the returned function names a tensor in it that a step has changed since, or gives "".
+    """
 
     block: Any
     places: Sequence[tuple[str, slice]]
     find_write: Callable[[], str] = str
     is_written: Callable[[], bool] = bool
+    request_check: Callable[[], Callable[[Any], str]] | None = None
 
 
 @runtime_checkable

@@ -178,6 +178,7 @@ class RankState:
         between_steps = threading.Event()
         may_last = is_save and self._was_altered
         is_doubtful = self._is_change_doubtful
+        check = None
 
         def hold() -> None:
             if may_last and sample is not None:
@@ -187,6 +188,8 @@ class RankState:
 
         if self._sampled is not None and (sample is None or self._was_altered):
             self.worker.put(Order(hold, lambda: None))
+        elif sample is not None and sample.request_check is not None:
+            check = sample.request_check()
 
         def make() -> Bytes | None:
             is_lasting = is_at_break or (may_last and between_steps.wait(STEP_END_S))
@@ -196,7 +199,7 @@ class RankState:
                 raise Uncommitted("the last update may have used an aborted collective")
             if data is None or sample is None:
                 return data
-            name = self._altered(data, sample, last_change)
+            name = self._altered(data, sample, last_change) or (check(data) if check else "")
             if self.is_fenced:  # what the step has written may be garbage
                 is_lasting = False
                 if not (name or getattr(self.trainee, "is_frozen", False)):

@@ -28,7 +28,7 @@ def checksums_of(parts: Sequence[Tensor]) -> bytes:
     the host gets the checksum that it would get on the device."""
     found = []
     for first in range(0, len(parts), BATCH):
-        batch = list(map(_reduced, parts[first : first + BATCH]))
+        batch = list(map(sums_of, parts[first : first + BATCH]))
         found += [range_check(sums.numpy()) for sums in _on_host(batch)]
     return b"".join(found)
 
@@ -42,7 +42,8 @@ def _on_host(batch: list[Tensor]) -> list[Tensor]:
     return [sums if sums.is_cpu else next(copies) for sums in batch]
 
 
-def _reduced(part: Tensor) -> Tensor:
+def sums_of(part: Tensor) -> Tensor:
+    """Return the bytes that a checksum of ``part`` hashes, on its device."""
     if len(part) < LEAST_BYTES:
         return part
     sums = []

@@ -1,18 +1,23 @@
 """A save holds the committed state or is not made, and one after an error is only a candidate."""
 
+import copy
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 
-from ftruntime.checkpoints.catalogue import recorded
+from fthsdp import Trainer
+from ftruntime.checkpoints.catalogue import RECORDED, recorded, step_in
 from ftruntime.checkpoints.rotation import seal
 from ftruntime.control.candidates import failed_at
 from ftruntime.driver.device.rank_state import RankState, Uncommitted
 from ftruntime.driver.device.snapshots import Snapshots
+from ftruntime.driver.device.state_copy import StateCopy
 from ftruntime.driver.device.threads import DeviceThreads
 from ftruntime.driver.worker import Worker, carry_out
 from ftruntime.protocol.head import Checkpoint, Written
@@ -20,6 +25,9 @@ from ftruntime.protocol.plan import Base
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.totals import TotalsFormat
 from ftruntime.train.state.trainee import TorchTrainee
+
+from .alone import await_storage
+from .scripts import loader, loss_of, network
 
 
 def committed_state():
@@ -62,6 +70,65 @@ def test_a_changed_state_is_not_copied_and_later_steps_wait_for_the_copy(change)
     assert state.worker._inbox.empty()
     state.begin_checked_copy()
     assert not state.worker._inbox.empty()
+
+
+@pytest.mark.parametrize("is_put_back", [False, True])
+def test_one_weight_that_a_step_changes_beside_a_save_is_not_saved(tmp_path, monkeypatch, is_put_back):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
+    written, copied, make = threading.Event(), threading.Event(), StateCopy.make
+
+    def late_copy(pending):
+        if job.step != 3:
+            return make(pending)
+        assert written.wait(60)
+        try:
+            return make(pending)
+        finally:
+            copied.set()
+
+    def loss(model, x, y, number):
+        if number == 3:
+            model[1].weight.data[3, 5] += 1  # between the sampled bytes
+            written.set()
+            assert copied.wait(60)
+        return loss_of(model, x, y)
+
+    def put_back(model, number):
+        if number == 3 and is_put_back:
+            model[1].weight.data[3, 5] -= 1
+
+    monkeypatch.setattr(StateCopy, "make", late_copy)
+    torch.manual_seed(0)
+    model = network(torch.nn.Linear(8, 8))
+    plain = copy.deepcopy(model)
+    job = Trainer(model, torch.optim.SGD(model.parameters()), loader(), save_every=3)
+    for step in job.steps(until=5):
+        for x, y in step:
+            step.backward(loss(model, x, y, step.number))
+        put_back(model, step.number)
+    await_storage()
+    saved = {step_in(mark.parent): mark.parent for mark in tmp_path.glob(f"*/*/step-*/{RECORDED}")}
+    optimizer = torch.optim.SGD(plain.parameters())
+    for number, (x, y) in zip(range(5), loader(), strict=False):
+        optimizer.zero_grad()
+        loss(plain, x, y, number).backward()
+        put_back(plain, number)
+        optimizer.step()
+        if number + 1 in saved:
+            stored = {"model": copy.deepcopy(plain.state_dict())}
+            dcp.load(stored, checkpoint_id=saved[number + 1])
+            torch.testing.assert_close(stored["model"], plain.state_dict())
+    assert 5 in saved
+
+
+def test_one_changed_weight_is_not_served_to_a_recovering_replica():
+    state, model, _ = committed_state()
+    make = state.begin_checked_copy(state.begin_copy())
+    state.trainee._sampler.before_step()
+    model[0].weight.data[3, 5] += 1
+    with pytest.raises(Uncommitted, match=r"0\.weight"):
+        make()
 
 
 def test_a_small_tensor_that_the_loop_has_changed_is_saved_with_its_committed_value():

@@ -53,4 +53,4 @@ def test_a_checksum_does_not_depend_on_the_alignment():
 
 def test_the_host_gets_under_a_five_hundredth_of_a_tensor_of_16_mib():
     part = torch.zeros(16 << 20, dtype=torch.uint8)
-    assert len(device_checksums._reduced(part)) < len(part) / 500
+    assert len(device_checksums.sums_of(part)) < len(part) / 500
