@@ -244,10 +244,14 @@ class Restarts:
         )
         return self._begun
 
+    @property
+    def lacks_record(self) -> bool:
+        return bool(self._begun.place) and not self._is_recorded
+
     def record(self) -> None:
         """Note this start, once nothing can refuse it. A job that had ended waits for a further step."""
         begun = self._begun
-        if self._is_recorded or not begun.place:
+        if not self.lacks_record:
             return
         place = location(begun.place)
         place.mkdir(parents=True, exist_ok=True)

@@ -51,6 +51,8 @@ class Standalone:
     def __init__(self, job: str, saves: bool, request: Request | None = None) -> None:
         self._thread: threading.Thread | None = None
         self._job = job
+        self._recording: threading.Thread | None = None
+        self._taken: ConfigError | None = None
         self._position = int(os.environ.get("RANK", "0"))
         self._restarts = Restarts(job, request)
         self.begun = Begun()
@@ -78,6 +80,7 @@ class Standalone:
 
     def note(self, **changes: Any) -> None:
         """Change fields of the job's note. It has no effect at ranks other than 0."""
+        self._await_record()
         with contextlib.suppress(OSError):  # the checkpoints report such a storage
             self._restarts.note(**changes)
 
@@ -86,9 +89,27 @@ class Standalone:
         self._ask(self._restarts.record)
 
     def trains_on(self) -> None:
-        """Note that a job whose loop had ended has got another step."""
-        with contextlib.suppress(OSError, BadCheckpoint):  # the checkpoints report such a storage
-            self._restarts.record()
+        """Note that a job whose loop had ended has got another step, while training goes on.
+
+        Raises ConfigError if an earlier call has found that another process has taken the job.
+        """
+        if self._taken is not None:
+            raise self._taken
+        if self._restarts.lacks_record and not (self._recording and self._recording.is_alive()):
+            self._recording = RankThread(target=self._record_late, name="ft-record", daemon=True)
+            self._recording.start()
+
+    def _record_late(self) -> None:
+        try:
+            with contextlib.suppress(OSError, BadCheckpoint):  # the checkpoints report such a storage
+                self._restarts.record()
+        except ConfigError as error:
+            self._taken = error
+
+    def _await_record(self) -> None:
+        """Wait for ``trains_on``, whose note would otherwise replace a later one."""
+        if self._recording is not None:
+            self._recording.join()
 
     def refusal(self, why: str, is_other: bool = False) -> ConfigError:
         """Return the error that gives back the job which this start has taken. All ranks must call it."""
@@ -128,6 +149,7 @@ class Standalone:
         RankThread(target=lambda: Teller(at, "notice", [0]).tell(), daemon=True).start()
 
     def close(self) -> None:
+        self._await_record()
         self._restarts.close()
         if self._thread is not None:
             self._loop.call(self._loop.stop)
