@@ -202,13 +202,17 @@ def _has_same_settings(one: Run, other: Run) -> bool:
     """Arguments and code count too, because they are all that tells the script of a launcher's nodes from
     another experiment's."""
     names = [
-        name for name, setting in SETTINGS.items() if setting.scope is Scope.STATE and not setting.derived
+        name
+        for name, setting in SETTINGS.items()
+        if setting.scope is Scope.STATE and not (setting.derived or setting.follows)
     ]
     settings_of = attrgetter(*names)
     ours, theirs = one.program or Program(), other.program or Program()
+    script, other_script = one.script or {}, other.script or {}
     return not (
         settings_of(one.config) != settings_of(other.config)
-        or one.script != other.script
+        or differing(script, other_script)
+        or (script.keys() ^ other_script.keys()) - {"the microbatch"}  # which not every run has noted
         or ours.edits(theirs)
         or differing(ours.constants, theirs.constants)
         or differing(_lasting(ours.variables), theirs.variables)
