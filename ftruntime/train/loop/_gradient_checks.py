@@ -15,6 +15,7 @@ from ftruntime.protocol.errors import ConfigError
 
 WHOLE_ELEMENTS: Final = 1 << 14  # a gradient up to this size is not sampled
 SAMPLE_STRIDE: Final = 251  # a prime below a large model's width, so that a sample meets each row
+MOST_COMPILATIONS: Final = 4  # more than an evaluation's shapes cause, and fewer than torch's limit of 8
 
 
 class StepChecks:
@@ -55,18 +56,25 @@ class FirstUse:
     then needs no check, and any other can have a whole one.
 
     Until then the gradients have a subclass of their type. Python and torch look up an attribute for any use.
+    Only the guard of a compiled function that takes a gradient does not, so it fails in every step. After
+    ``MOST_COMPILATIONS`` behind a step's last loss, the callback is therefore called at once.
     """
 
     def __init__(self) -> None:
         self._subclasses: dict[type, type] = {}
         self._types: list[tuple[Tensor, type]] = []
         self._callback: Callable[[], object] | None = None
+        self._is_last = False
+        self._compilations = 0
 
-    def watch(self, gradients: Iterable[Tensor], callback: Callable[[], object]) -> None:
+    def watch(self, gradients: Iterable[Tensor], callback: Callable[[], object], is_last: bool) -> None:
         self.cancel()
         self._types, self._callback = [(gradient, type(gradient)) for gradient in gradients], callback
         for gradient, kind in self._types:
             gradient.__class__ = self._subclasses.get(kind) or self._subclass(kind)
+        self._is_last = is_last
+        if is_last and self._compilations >= MOST_COMPILATIONS:
+            self.happen()
 
     def cancel(self) -> None:
         types, self._types, self._callback = self._types, [], None
@@ -76,7 +84,9 @@ class FirstUse:
     def happen(self) -> None:
         callback = self._callback
         self.cancel()
-        if callback is not None and not torch.compiler.is_compiling():  # the compiler inspects ``param.grad``
+        if torch.compiler.is_compiling():  # the compiler also inspects ``param.grad``
+            self._compilations += self._is_last
+        elif callback is not None:
             callback()
 
     def _subclass(self, kind: type) -> type:

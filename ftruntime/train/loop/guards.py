@@ -446,9 +446,10 @@ class Guards(StateGuards):
             device = self._trainee.device
             stream = nullcontext() if device.type == "cpu" else torch.accelerator.current_stream(device)
             grads = (grad for _, grad, _ in self._grads.values())
-            self._first_use.watch(grads, functools.partial(self._take_norms, stream))
+            is_last = self._gradients.step.is_at_last
+            self._first_use.watch(grads, functools.partial(self._take_norms, stream), is_last)
             # The script may have kept a view of a gradient from within a pass.
-            if self._gradients.is_check_due and self._gradients.step.is_at_last:
+            if self._gradients.is_check_due and is_last:
                 self._first_use.happen()
 
     def _take_norms(self, stream: AbstractContextManager[object]) -> None:

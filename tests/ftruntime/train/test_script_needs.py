@@ -202,6 +202,18 @@ def test_a_step_that_leaves_its_gradients_alone_does_not_read_them(monkeypatch, 
     assert steps == {0, 1, 4}
 
 
+def test_a_compiled_function_may_take_the_gradients_in_every_step():
+    model, norms = torch.nn.Linear(4, 1, bias=False), []
+    norm = torch.compile(lambda gradient: gradient.norm(), backend="eager", fullgraph=True)
+    data = torch.utils.data.DataLoader(torch.ones(64, 4), 4)
+    job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data, losses={"only": model})
+    for step in job.steps(16):
+        for x in step:
+            step.backward(model(x).mean(), name="only")
+        norms.append(float(norm(model.weight.grad)))
+    assert job.step == 16 and all(norms)
+
+
 def test_a_model_may_be_compiled_for_an_evaluation_after_the_backward_pass():
     model, plain = network(), network()
     compiled = torch.compile(model, backend="eager")
