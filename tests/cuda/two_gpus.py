@@ -118,7 +118,8 @@ def early_buckets(rank, store):
         return all_reduce(tensor, *arguments, **options)
 
     dist.all_reduce = counted
-    for step in Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data).steps(until=6):
+    job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data, may_reset=["sizes*"])
+    for step in job.steps(until=6):
         for x in step:
             sizes.clear()
             rows = x.cuda().repeat(16384, 1).requires_grad_()

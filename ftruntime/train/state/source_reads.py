@@ -142,13 +142,21 @@ def _last_name(node: ast.AST) -> str:
     return f".{node.attr}" if isinstance(node, ast.Attribute) else ""
 
 
+def _result(function: ast.Lambda) -> ast.expr:
+    """Return what ``function`` hands on. A hook that only appends to a log does not depend on that list."""
+    body = function.body
+    if isinstance(body, ast.Call) and _last_name(body.func) == ".append":
+        return ast.Tuple(body.args)
+    return body
+
+
 def _read(node: ast.AST) -> Iterator[Chain]:
     if chain := _chain(node):
         if isinstance(getattr(node, "ctx", None), ast.Load):
             yield chain
         return
     own = {chain for one in getattr(node, "generators", ()) for chain in _set(one.target)}
-    for child in ast.iter_child_nodes(node):
+    for child in (node.args, _result(node)) if isinstance(node, ast.Lambda) else ast.iter_child_nodes(node):
         yield from (chain for chain in _read(child) if chain[:1] not in own)
 
 
@@ -222,5 +230,5 @@ def body_of(code: CodeType) -> list[ast.stmt]:
             "<lambda>",
         ):
             if tuple(one.arg for one in node.args.args) == code.co_varnames[: code.co_argcount]:
-                found.append(ast.Return(node.body))
+                found.append(ast.Return(_result(node)))
     return found

@@ -102,6 +102,15 @@ CARRIED = {
             "loss": "terms = [loss]; terms.append(kept['beta'] * loss); loss = sum(terms)",
         },
     ),
+    "weight of a term that a lambda collects": (
+        "beta",
+        {
+            "before": "beta, terms = 1, []\n"
+            "model.register_forward_hook(lambda _, x, y: terms.append(beta * y.mean()))",
+            "body": "beta += 1",
+            "loss": "loss = loss + terms.pop()",
+        },
+    ),
     "running mean": (
         "mean",
         {
@@ -216,6 +225,19 @@ def test_a_carried_value_is_refused_by_name_and_trains_once_it_is_declared(case)
         run(**parts)
     assert not any(Path().rglob("step-*")), "the mended script must begin at step 0"
     run(eval(f"dict({str(refusal.value).rpartition('the Trainer ')[2]})"), **parts)
+    assert any(Path().rglob("step-12-*"))
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        {"before": "log = []", "loss": "loss.register_hook(lambda grad: log.append(grad.norm()))"},
+        {"before": "log = []; model.register_forward_hook(lambda _, x, y: log.append(y.norm().item()))"},
+    ],
+    ids=["gradients", "activations"],
+)
+def test_a_lambda_that_only_fills_a_log_is_not_refused(parts):
+    run(**parts)
     assert any(Path().rglob("step-12-*"))
 
 
