@@ -11,7 +11,7 @@ import re
 import runpy
 import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 # FSDP's streams differ between releases, so lower it only once ``.ci/oldest`` passes on the new one.
 OLDEST_FOR_TRAINER: Final = (2, 11)
@@ -45,12 +45,6 @@ def _is_before(release: tuple[int, int]) -> bool:
 def is_torch_old() -> bool:
     """Return whether this torch runs only scripts without a Trainer."""
     return _is_before(OLDEST_FOR_TRAINER)
-
-
-def store_server_options() -> dict[str, Any]:
-    """Return what a TCPStore needs to serve on a given socket. Its libuv server takes one from 2.8 on, and
-    the prereleases of that may be older than the change."""
-    return {"use_libuv": False} if _is_before((2, 8)) or torch_version().startswith("2.8.0a") else {}
 
 
 def require_torch(subject: str) -> None:

@@ -122,8 +122,7 @@ class SavesInPart(Protocol):
 
 def compared_parts(trainee: Trainee) -> list[tuple[str, Any]]:
     """Return the name and the bytes of each part of the state that replicas compare."""
-    # Before Python 3.12, this ``isinstance`` takes longer than the rest of a small state's checksum.
-    if hasattr(trainee, "compared") and isinstance(trainee, ComparedInParts):
+    if isinstance(trainee, ComparedInParts):
         return list(trainee.compared())
     return list(zip(trainee.names(), trainee.state(), strict=True))
 

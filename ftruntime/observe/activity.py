@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import contextlib
 import enum
-import gc
 import linecache
 import os
 import re
@@ -14,7 +13,7 @@ import sysconfig
 import threading
 import traceback
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from types import FrameType
 from typing import Final
 
@@ -50,21 +49,6 @@ DUMPS: Final[tuple[tuple[str, dict[str, str]], ...]] = (
 )
 
 
-_reading_frames = threading.RLock()
-
-
-@contextlib.contextmanager
-def _without_collection() -> Iterator[None]:
-    """Python 3.11 may collect garbage while it makes the object for another thread's frame. If a finalizer
-    releases the GIL, as a tensor's does, that thread runs on, and the frame's memory is reused."""
-    with _reading_frames, contextlib.ExitStack() as stack:
-        if gc.isenabled() and sys.version_info < (3, 12):
-            gc.disable()
-            stack.callback(gc.enable)
-        yield
-
-
-@_without_collection()
 def frame_of(thread: int) -> FrameType | None:
     """Return the innermost frame that runs for ``thread``. On a GPU, its backward pass runs on a thread of
     torch's, which Python has not started."""
@@ -79,7 +63,6 @@ def frame_of(thread: int) -> FrameType | None:
     return next((frames[ident] for ident in frames.keys() - started), frame)
 
 
-@_without_collection()
 def place_of(frame: FrameType) -> str:
     """Describe the line of ``frame``. If it is in a library, add the script's line that led there."""
 
@@ -93,7 +76,6 @@ def place_of(frame: FrameType) -> str:
     return line(frame)
 
 
-@_without_collection()
 def debugger_prompt(frame: FrameType | None) -> str:
     """Return the script's line at which a debugger prompts in the thread of ``frame``, or ""."""
     for caller, _ in traceback.walk_stack(frame) if frame else ():
@@ -103,13 +85,11 @@ def debugger_prompt(frame: FrameType | None) -> str:
     return ""
 
 
-@_without_collection()
 def lines_of(frame: FrameType) -> tuple[tuple[str, int], ...]:
     """Return the file and line of ``frame`` and of each of its callers."""
     return tuple((caller.f_code.co_filename, line) for caller, line in traceback.walk_stack(frame))
 
 
-@_without_collection()
 def stack_checksum(frame: FrameType) -> int:
     """Return a number for the stack of ``frame`` that is the same after a restart, and on other hosts."""
     checksum = 0
@@ -133,7 +113,6 @@ def device_allocations(frame: FrameType) -> int:
     return 0
 
 
-@_without_collection()
 def in_model_pass(frame: FrameType) -> bool:
     modules = (caller.f_globals.get("__name__") for caller, _ in traceback.walk_stack(frame))
     return not {"torch.nn.modules.module", "torch.autograd"}.isdisjoint(modules)
@@ -154,7 +133,6 @@ class ExitWait(enum.Enum):
     THREADS = enum.auto()  # or processes, which are no daemons, once the script has ended
 
 
-@_without_collection()
 def exit_wait(frame: FrameType | None) -> tuple[ExitWait | None, bool]:
     """Return what the thread of ``frame`` waits for, and whether this function sees that call first."""
     for caller, _ in traceback.walk_stack(frame) if frame else ():
@@ -167,7 +145,6 @@ def exit_wait(frame: FrameType | None) -> tuple[ExitWait | None, bool]:
     return None, False
 
 
-@_without_collection()
 def awaits_thread(frame: FrameType) -> bool:
     """Return whether only another thread can wake the thread of ``frame``, which has waited since the last
     call. A wait with a timeout may be an upload's pause, and native code may complete a future."""
@@ -187,12 +164,9 @@ def _is_new(frame: FrameType) -> bool:
     return is_new
 
 
-@_without_collection()  # Python 3.11 can deadlock if it collects garbage within this call
 def handled_error(thread: int) -> BaseException | None:
     """Return the exception for which ``thread`` runs an ``except`` or ``finally`` block."""
-    found: object = sys._current_exceptions().get(thread)
-    error = found[1] if isinstance(found, tuple) else found  # before Python 3.12
-    return error if isinstance(error, BaseException) else None
+    return sys._current_exceptions().get(thread)
 
 
 def waits_for_device(frame: FrameType) -> bool:

@@ -18,7 +18,6 @@ from .handshake import Failed, Handshake, Met, PeerIdentity, decode_handshake, r
 from .loop import READ, WRITE, Loop
 from .names import is_numeric, look_up
 
-IP_BIND_ADDRESS_NO_PORT: Final = 24  # of Linux; Python 3.11 has no name for it
 BACKLOG: Final = 2048
 UNPROVED: Final = 256  # unauthenticated connections at a time
 TAKEN: Final = 32  # connections accepted before established ones get their turn
@@ -187,7 +186,7 @@ class Dial:
             if self._source and family(self._source) == family(host):
                 # Otherwise each connection takes a port for itself, and a host has only about 28,000.
                 with contextlib.suppress(OSError):  # some sandboxes lack the option
-                    self._sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+                    self._sock.setsockopt(socket.IPPROTO_IP, socket.IP_BIND_ADDRESS_NO_PORT, 1)
                 self._sock.bind((self._source, 0))
             status = self._sock.connect_ex((host, self._port))
         except OSError as error:

@@ -54,7 +54,7 @@ class CacheAnswer(msgspec.Struct, frozen=True, tag=True):
     piece: bytes = b""
 
 
-Copy = Generator[ListFiles | ReadPiece, CacheAnswer, None]
+Copy = Generator[ListFiles | ReadPiece, CacheAnswer]
 _decode_request, _decode_answer = decoder(ListFiles, ReadPiece), decoder(CacheAnswer)
 
 
@@ -62,7 +62,7 @@ def cache_folders(variables: Mapping[str, str] = os.environ) -> dict[str, Path]:
     """Return the folders in which the ranks of this host cache what they compile."""
     try:
         user = re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
-    except (KeyError, OSError):
+    except KeyError, OSError:
         user = f"uid_{os.getuid()}"
     default = Path(tempfile.gettempdir(), f"torchinductor_{user}")
     triton_home = variables.get("TRITON_HOME") or os.path.expanduser("~")
@@ -222,7 +222,7 @@ class CompileCaches:
         def work() -> None:
             try:
                 self._loop.call(partial(connection.send, Frame(make())))
-            except (StopIteration, ValueError):  # the copy is over, or a file's name cannot be encoded
+            except StopIteration, ValueError:  # the copy is over, or a file's name cannot be encoded
                 self._loop.call(connection.close)
 
         threading.Thread(target=work, name="ft-caches", daemon=True).start()

@@ -22,7 +22,6 @@ from .serving import BACKLOG, serve_on
 
 PRIVATE_NETWORK: Final = "127.254."
 TCP_MD5SIG_EXT: Final = 32
-IP_BIND_ADDRESS_NO_PORT: Final = 24
 # struct tcp_md5sig: family and address, flags (1: a prefix), prefix length, key length, key
 _SIGNATURE: Final = struct.Struct("=H2x4s120xBBH4x80s")
 
@@ -81,7 +80,7 @@ class GuardedStore:
         sock = self._signed_socket()
         sock.setblocking(False)
         with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, 1)
+            sock.setsockopt(socket.IPPROTO_IP, socket.IP_BIND_ADDRESS_NO_PORT, 1)
             sock.bind((f"127.0.0.{next(self._sources)}", 0))
         sock.connect_ex(self.private_address)
         return sock

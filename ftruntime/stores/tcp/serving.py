@@ -6,7 +6,6 @@ import socket
 from datetime import timedelta
 from typing import Any, Final
 
-from ftruntime.compat.torch_version import store_server_options
 from ftruntime.wire.ends import family
 from ftruntime.wire.fork import disconnect_port_in_children
 
@@ -42,7 +41,7 @@ def serve_on(own: socket.socket, seconds: float, host: str) -> Any:
     try:
         return TCPStore(
             host, port, is_master=True, timeout=timedelta(seconds=seconds), wait_for_workers=False,
-            master_listen_fd=own.detach(), **store_server_options(),
+            master_listen_fd=own.detach(),
         )  # fmt: skip
     except RuntimeError as error:
         raise OSError(str(error).partition("\n")[0]) from None

@@ -20,9 +20,7 @@ class Steps(Iterator[Step]):
     An exception ``shows_its_end`` only to a loop that a ``for`` statement drives.
     """
 
-    def __init__(
-        self, attempts: Generator[Step, None, None], note_break: Callable[[bool], object] = bool
-    ) -> None:
+    def __init__(self, attempts: Generator[Step], note_break: Callable[[bool], object] = bool) -> None:
         self._note_break = note_break
         self._attempts = attempts
         self._is_closed = False

@@ -38,7 +38,6 @@ from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.file_limit import raise_file_limit
 
-from .frame_variables import variables_of
 from .standalone import launched
 
 BAD_INPUT: Final = 2
@@ -229,9 +228,6 @@ class _Unwinding:
 
     def follow(self) -> None:
         if sys.gettrace() is None and not sys.is_finalizing():  # a debugger or coverage may be tracing
-            # If anybody has read a frame's variables, tracing would copy them all, and so defeat ``del``.
-            for frame in self._frames:
-                variables_of(frame)
             self._trace_frames(self._at_instruction)
             sys.settrace(self._at_call)
 

@@ -16,7 +16,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import Dataset
 
-from ftruntime.train.membership.frame_variables import variables_of
 from ftruntime.train.membership.own_code import is_own_module
 
 MOST_OBJECTS: Final = 100_000  # are searched, the nearest first
@@ -60,7 +59,7 @@ def own_frames() -> list[tuple[CodeType, int, dict[str, Any]]]:
     frame = inspect.currentframe()
     while frame is not None:
         if _is_own_code(frame.f_globals):
-            local = variables_of(frame)
+            local = dict(frame.f_locals)
             found.append((frame.f_code, frame.f_lineno, local | frame.f_globals | local))
         frame = frame.f_back
     return found
