@@ -1,7 +1,5 @@
 """Writes a benchmark's results into its page, whose other text is written by hand."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import os
 import platform

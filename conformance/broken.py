@@ -1,7 +1,5 @@
 """Exceptions of conformance tests: a violated guarantee, and a wrongly configured test class."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

@@ -1,11 +1,9 @@
 """Runs seeded Hypothesis searches, and reports the shortest failing example even if it failed only once."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 import hypothesis
 from hypothesis import HealthCheck, Phase
@@ -14,7 +12,6 @@ from hypothesis.strategies import SearchStrategy
 from .broken import Broken
 
 SHRINK_S: Final = 5.0  # after the first failure, to find a shorter one
-_Example = TypeVar("_Example")
 
 
 class _StopShrinking(BaseException):
@@ -44,7 +41,7 @@ class Failures:
         raised, because Hypothesis has shrunk its values furthest."""
         try:
             yield
-        except (Exception, _StopShrinking):
+        except Exception, _StopShrinking:
             if not self._found:
                 raise
         if self._found:
@@ -60,8 +57,8 @@ def example_settings(examples: int) -> hypothesis.settings:
     )  # fmt: skip
 
 
-def for_all(
-    strategy: SearchStrategy[_Example], check: Callable[[_Example], object], count: int, seed: int
+def for_all[Example](
+    strategy: SearchStrategy[Example], check: Callable[[Example], object], count: int, seed: int
 ) -> None:
     """Call ``check`` on ``count`` examples from ``strategy``. Raises the Broken with the shortest history."""
     failures = Failures()
@@ -69,7 +66,7 @@ def for_all(
     @hypothesis.seed(seed)
     @example_settings(count)
     @hypothesis.given(example=strategy)
-    def holds(example: _Example) -> None:
+    def holds(example: Example) -> None:
         failures.look_further()
         try:
             check(example)

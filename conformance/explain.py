@@ -1,7 +1,5 @@
 """Formats a failed conformance test: the guarantee, the expected result and the actual one."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Detects a missing fixture or method. It is reported once, and the back end's other tests are not run."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import pytest

@@ -1,7 +1,5 @@
 """Detects threads that a back end leaves running after a test (guarantee 12)."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Final

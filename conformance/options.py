@@ -4,8 +4,6 @@ A user's project may define a pytest option of the same name, such as ``--backen
 wins. The suites store their values under keys of their own, so that they never read the project's value.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ It skips tests of undeclared capabilities with the reason, gives each test a tim
 and reports which guarantees held. See ``conformance.suite`` for how to write a suite.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections import Counter
@@ -163,7 +161,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     yield
     if _THREADS in item.stash and (names := leaks.left_behind(item.stash[_THREADS])):
         pytest.fail(f"the back end leaves threads behind: {names}", pytrace=False)

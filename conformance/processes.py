@@ -4,8 +4,6 @@ They come from a fork server, since forking this process is unsafe if a library 
 that has finished its work is kept for the next test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pickle
@@ -99,7 +97,7 @@ class Process:
             raise TimeoutError(f"a process did not answer within {seconds:g} s")
         try:
             good, value = self._connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise ProcessFailed(self._last_output()) from None
         if good is None:
             pytest.skip(value)

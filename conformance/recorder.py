@@ -1,7 +1,5 @@
 """Collects and reports the outcomes of conformance tests, including those run by other processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import get_args

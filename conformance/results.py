@@ -1,7 +1,5 @@
 """Results of conformance tests: the document behind the JSON report, the HTML page and comparisons."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Callable, Iterable, Iterator
 from importlib.metadata import PackageNotFoundError, version

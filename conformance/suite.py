@@ -24,8 +24,6 @@ whose name does not begin with "Test" (or pytest would run it by itself). Then
 fail.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from importlib import import_module

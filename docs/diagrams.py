@@ -19,8 +19,6 @@ A page holds a *block* between two comments; the first says what belongs there:
     <!-- end -->
 """
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import enum

@@ -1,7 +1,5 @@
 """Generates the reference page of job file keys from the sections' docstrings."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Makes the reference pages from docstrings and command definitions. ``docs/diagrams.py`` calls it."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap

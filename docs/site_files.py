@@ -4,8 +4,6 @@ The pages lie in several folders, and link to examples and to source files, whic
 The parts that are made from code are made anew, so the site is never out of date.
 """
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

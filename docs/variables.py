@@ -3,8 +3,6 @@
 Each entry is ``name: (default, meaning)``. The names are compared with those that the source mentions.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

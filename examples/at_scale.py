@@ -3,8 +3,6 @@
 fthsdp run --mock-gpu h100:8 --replicas 2 --ranks 1024 --random-faults 2 -- examples/at_scale.py
 """
 
-from __future__ import annotations
-
 import argparse
 
 import torch

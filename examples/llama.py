@@ -3,8 +3,6 @@
 fthsdp run --mock-gpu h100:8 --replicas 2 --ranks 256 --random-faults 2 -- examples/llama.py --tp 8 --pp 2
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import OrderedDict
 

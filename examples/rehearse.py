@@ -3,8 +3,6 @@
 fthsdp run --mock-gpu h100:2 --replicas 2 -- examples/rehearse.py --mistake event
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 

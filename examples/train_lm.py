@@ -8,8 +8,6 @@ Kill any of its processes with ``kill -9``: the others train on, and the replica
 make the script fault tolerant are marked with (ft).
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -3,8 +3,6 @@
 Faults that are drawn one by one seldom overlap. Whether a job has then met the situation, only its log says.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from random import Random

@@ -1,15 +1,14 @@
 """Runs a reduced failure again before it is printed, because real processes may fail by chance."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 CONFIRMATIONS: Final = 2  # further runs in which a failure must come again
-Case = TypeVar("Case", bound=Hashable)
 
 
-def confirmed(candidates: Iterable[Case], fails_again: Callable[[Case], bool]) -> tuple[Case, str]:
+def confirmed[Case: Hashable](
+    candidates: Iterable[Case], fails_again: Callable[[Case], bool]
+) -> tuple[Case, str]:
     """Return the first of ``candidates`` that fails ``CONFIRMATIONS`` more times, and "". Each has failed
     once. If there is none, return the last, and a line that says so."""
     failed_again: dict[Case, int] = {}

@@ -4,8 +4,6 @@ Twenty independent draws leave hard situations out, and repeat others. So a sche
 which Hypothesis can store and replay, and ``Coverage`` rejects the seeds that add nothing to a search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from random import Random
 from typing import Any, Final

@@ -6,14 +6,12 @@ jobs, and then confirmed. The examples that Hypothesis tries afterwards are reje
 false about them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import zlib
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 import hypothesis
 from hypothesis.control import current_build_context
@@ -30,7 +28,6 @@ from .vocabulary import JobKilled
 MAX_FURTHER_JOBS: Final = 20  # after the first failure
 SCRIPT_BYTES: Final = 1 << 20  # that are read of a file, to notice that a test has rewritten it
 Faults: TypeAlias = tuple[Any, ...]
-Result = TypeVar("Result")
 
 
 def is_bad_input(failure: Any) -> bool:
@@ -59,7 +56,7 @@ def note_events(situations: Mapping[Any, int]) -> None:
             hypothesis.event(f"met: {Situation(name).words}")
 
 
-class ScheduleRuns(Generic[Result]):
+class ScheduleRuns[Result]:
     """Runs the schedules of one search of Hypothesis, or of one call outside it.
 
     symptom:     returns something false for a result that has passed, and equal values for like failures
@@ -159,14 +156,14 @@ class ScheduleRuns(Generic[Result]):
                 self._runs_left -= 1
             try:
                 return self._symptom(self._run_once(job, smaller, run)) == symptom
-            except (ConfigError, ScheduleError):  # which must not hide the failure
+            except ConfigError, ScheduleError:  # which must not hide the failure
                 return False
 
         def fails_again(some: Faults) -> bool:
             self._runs_left -= 1
             try:
                 return self._symptom(run(some)) == symptom
-            except (ConfigError, ScheduleError):
+            except ConfigError, ScheduleError:
                 return False
 
         def candidates() -> Iterator[Faults]:

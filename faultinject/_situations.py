@@ -5,8 +5,6 @@ nothing. So the evidence is the job's event log, and the ``Injection`` that each
 effect. ``_aims.py`` draws faults that aim at each situation.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The driver queries it whenever a replica enters a phase of a step, or a rank rea
 itself injects the faults, and sets timers for those that have a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from .check import check_onset

@@ -4,8 +4,6 @@ A schedule within this budget leaves enough replicas healthy at every moment, so
 bug. The count may refuse a schedule that the job could survive.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

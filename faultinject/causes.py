@@ -5,8 +5,6 @@ The percentages are those of 678 interruptions of a job of 32K H100 GPUs (second
 beside its row: the source counts causes and does not say what the processes saw.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random

@@ -3,10 +3,8 @@
 Faults from a file and faults that a program built pass the same checks, and so get the same error messages.
 """
 
-from __future__ import annotations
-
 import re
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -18,7 +16,6 @@ from .points import POINTS
 from .shape import JobShape
 from .vocabulary import Fault, Group, Link, kind_of
 
-Kind = TypeVar("Kind", bound=Fault)
 _FIELD_AT_FAULT = re.compile(r" - at `\$\.(\w+)")  # the path that msgspec puts at the end
 # A shorter fault would end when it begins, and a shorter period would fill the memory with events.
 _LEAST = {"duration": 1e-6, "delay": 0, "seconds": 0, "period": 1e-3, "factor": 1, "count": 1, "versions": 1}
@@ -29,7 +26,7 @@ def misfit(place: str, name: str, value: Any) -> ScheduleError:
     return ScheduleError(f"{place}.{name}: {shown(value)} does not fit; write {FIELDS[name].write}")
 
 
-def typed(raw: dict[str, Any], cls: type[Kind], place: str) -> Kind:
+def typed[Kind: Fault](raw: dict[str, Any], cls: type[Kind], place: str) -> Kind:
     """Build a fault of class ``cls`` from a complete set of fields. Raises ScheduleError for a wrong type.
 
     The message names the wrong field, and describes its valid values from ``fields.py``.

@@ -7,8 +7,6 @@ unit's mean rate follows from its component's number of units and share of the c
 The shapes here are this project's choice: the source counts causes and says nothing of times.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterator

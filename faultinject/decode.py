@@ -4,8 +4,6 @@ This file checks the names of kinds and fields, and suggests a correction for a 
 types and values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

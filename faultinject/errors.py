@@ -1,7 +1,5 @@
 """Defines the error for invalid input to this package, and helpers for its messages."""
 
-from __future__ import annotations
-
 import difflib
 import math
 from collections.abc import Iterable

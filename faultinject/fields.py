@@ -4,8 +4,6 @@ One row serves for a wrong type, a value out of range and a missing field alike,
 is always explained in the same words.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple

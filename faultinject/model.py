@@ -1,7 +1,5 @@
 """The failure model: when the next interruption comes, whom it hits, and from which cause."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from random import Random

@@ -1,7 +1,5 @@
 """When drawn faults begin and how long they last, for both the simulator and dry runs."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 from typing import Final

@@ -5,8 +5,6 @@ outgoing effect or message, a call to the store, or a timer that is not obsolete
 of points (``recognise.py``), so the names also hold for the compiled core and for real processes.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -4,8 +4,6 @@ Every driver sees a rank's incoming events and outgoing effects, so one table se
 real processes. None of this code runs unless a driver asks for points.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 The figures are from second-hand notes on arXiv 2602.00277.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from random import Random
 from typing import NamedTuple

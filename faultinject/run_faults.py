@@ -4,8 +4,6 @@ Each is one that the job must survive, and begins in a start, a step, a save or 
 before it. Silent corruption is left out, since two replicas cannot outvote it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Any, Final, cast

@@ -1,7 +1,5 @@
 """A schedule: the faults of a run as a JSON file that a person can write and a run can replay."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

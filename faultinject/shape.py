@@ -1,7 +1,5 @@
 """Describes the shape of a job: the replicas, ranks, hosts, racks and buildings that a fault can hit."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgspec

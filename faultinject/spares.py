@@ -1,7 +1,5 @@
 """Rewrites a fault schedule so that after a hardware crash the GPU stays unusable until it is repaired."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from .shape import JobShape

@@ -4,8 +4,6 @@ Targets and lengths are drawn by the fuzzer's ``draw_fields``, from choices that
 Importing this file needs hypothesis; importing the package does not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random

@@ -1,7 +1,5 @@
 """Resolves the target of a fault of any kind to ranks and replicas; see ``Fault.target()``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Shows the checker's result as tables: the guarantees, and how often each invariant was checked."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

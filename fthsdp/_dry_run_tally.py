@@ -1,7 +1,5 @@
 """Sums up the runs of the fixture ``dry_run`` for the last lines of pytest."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections import Counter, defaultdict

@@ -1,8 +1,6 @@
 """The pytest plugin of ``fthsdp run -- pytest``. It skips each test that has read placeholders, or whose
 fixtures or module have (``emulator/dry_run/user_tests.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, Final

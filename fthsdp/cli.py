@@ -5,8 +5,6 @@ reported in one line on standard error; 130 interrupted, by Ctrl-C or by SIGTERM
 first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import importlib.util
@@ -167,7 +165,7 @@ class Commands(click.Group):
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             _end_on_full_disk(error)
-        except (KeyboardInterrupt, click.Abort):
+        except KeyboardInterrupt, click.Abort:
             click.echo("interrupted", err=True)
             sys.exit(INTERRUPTED)
 

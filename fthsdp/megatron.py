@@ -8,8 +8,6 @@ Megatron runs its own schedule and reduces gradients within the replica. Replica
 the master weights, of which each rank of the distributed optimizer has only its own shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any

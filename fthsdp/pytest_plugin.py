@@ -11,8 +11,6 @@ The plugin of the conformance suites, ``conformance.plugin``, is loaded only whe
 - a worker of pytest-xdist reports a test of such a class.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading
@@ -43,7 +41,7 @@ MARKERS: Final = ("needs", "quick", "randomised")
 @pytest.hookimpl(wrapper=True)
 def pytest_load_initial_conftests(
     early_config: pytest.Config, parser: pytest.Parser, args: list[str]
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     """Load the suites' plugin if one of its options is given, after the project has declared its own. In a
     dry run, load the plugin that judges its tests, before any ``conftest.py`` makes a tensor."""
     if "conformance" not in sys.modules:

@@ -4,8 +4,6 @@ torchtitan builds the model, its parallelism, the optimizers and the loader for 
 chooses the samples of each step, sums gradients over replicas and updates (docs/frameworks.md).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ The runtime allocates by these constants, and ``fthsdp validate`` plans by them.
 the result with what a ``Trainer`` allocates (``tests/emulator/gpu/memory_cases.py``).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ftruntime.protocol.shard import MAX_FROZEN

@@ -1,7 +1,5 @@
 """A real browser without a window, for the pages that this project makes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

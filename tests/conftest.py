@@ -1,8 +1,6 @@
 """Settings for all tests: Hypothesis has no deadlines, since the machine may be busy, and kernels are
 interpreted."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Writes event logs by hand, and reads them whole. The product only streams them."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 from pathlib import Path

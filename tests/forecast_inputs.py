@@ -1,7 +1,5 @@
 """Gives the forecast's parts a text or a whole log, where the product has a file or a running emulation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from emulator.forecast.history import History, Watcher

@@ -4,8 +4,6 @@ A new interpreter spends seconds on its imports and its exit, and most jobs of t
 launcher, its nodes, their warm processes and torchrun still run, as in a crash test.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import itertools

@@ -1,8 +1,6 @@
 """Chooses the tests that ``.ci/run`` runs after the README's: the slow ones that ``gate.toml`` names or that
 are cheap, and the dearest quick ones."""
 
-from __future__ import annotations
-
 import tomllib
 from collections import defaultdict
 from pathlib import Path

@@ -4,8 +4,6 @@ With ``--dist worksteal`` each worker begins with a block of the tests, and who 
 what another one has left. What takes long must not be left for the end, when nothing is left to do beside it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ It appends a line to the file for each test that passes or fails, and does not r
 A test that has failed stays failed, unless that was a timeout.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

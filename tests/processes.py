@@ -1,7 +1,5 @@
 """Starts the processes of a real job, waits for what they do, and leaves none behind."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 ``python -m tests.readme FILE`` compares the first sample with the output of the README's job in FILE.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import sys

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.slow
 def resolved(path):
     try:
         return pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
 
 

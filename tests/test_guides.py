@@ -1,7 +1,5 @@
 """The guides can be found by the usual terms, and their scripts do what the text says."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests the scheduling of the test suite itself: slow tests start first, and the gate gets its share."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

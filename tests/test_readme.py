@@ -1,7 +1,5 @@
 """The README's snippets run as they stand. ``.ci/run`` runs its two installations, with the first job."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -4,8 +4,6 @@ A busy machine can cause a timeout, so CI may run such a test again. It cannot c
 If all failures of a run are timeouts, pytest exits with ``ONLY_TIMEOUTS`` in place of 1.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import subprocess

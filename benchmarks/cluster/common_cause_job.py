@@ -4,8 +4,6 @@ With a lighthouse it trains with torchft. The cause begins at step ``ONSET``, wh
 in the working directory, and lasts until the file ``over`` does. Commits are appended to ``steps``.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

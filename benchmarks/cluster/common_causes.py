@@ -7,8 +7,6 @@ It exits with status 1 if a job does not finish, blames a host, or loses a step 
 explains the two exceptions.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re

@@ -7,8 +7,6 @@ Each layout is one job of four nodes on loopback, with one hang in each life
 stand-in driver of ``tests/cuda``.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import tempfile

@@ -8,8 +8,6 @@ They must also replace a launcher whose machine is silent, and give up one that 
 JobSet's controller is not among them, so a JobSet's Jobs are applied in its place.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

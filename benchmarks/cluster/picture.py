@@ -3,8 +3,6 @@
 python -m benchmarks.cluster.picture        # writes docs/failover.svg; needs the extra "plots"
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

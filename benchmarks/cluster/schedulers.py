@@ -10,8 +10,6 @@ The examples are shrunk to two replicas of two nodes and one spare, and train a 
 With --rehearse, Slurm and Ray run examples/rehearse.py on mock GPUs instead (docs/dry-runs.md).
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -6,8 +6,6 @@ Slurm has one host, in a network namespace that has only loopback. The first job
 limit and by an operator, and is then stopped. The second job fails, and the third cannot save at its limit.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

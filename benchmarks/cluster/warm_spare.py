@@ -6,8 +6,6 @@ Each node runs in a mount namespace of its own (it needs ``unshare``), so all ho
 same path and none sees another's. The exit status is 1 if a spare takes over 1.5 times as long.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

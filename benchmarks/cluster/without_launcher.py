@@ -6,8 +6,6 @@
 It needs root for its hosts, which are network namespaces, and Slurm's slurmctld, slurmd and munge.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -5,8 +5,6 @@
 Both launchers get the same options and the same script, ``plain_rank.py``.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

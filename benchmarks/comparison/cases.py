@@ -1,7 +1,5 @@
 """The cases of ``vs_torchft.py``. Each runs on a job of either system and measures what survivors see."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable
 from dataclasses import dataclass, field

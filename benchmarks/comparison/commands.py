@@ -7,8 +7,6 @@
 Each release reads what it has written itself, so later rows need the earlier ones that make their folders.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

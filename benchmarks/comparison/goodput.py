@@ -7,8 +7,6 @@ It needs unshare, nsenter and ip, and an idle machine for 15 minutes a trial.
 No packet leaves a job's namespaces.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 Gradients, all-reduces and checkpoints are real, and a sleep stands for the GPU's time.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs one job of ``goodput.py`` through its faults, in the present folder and in namespaces of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

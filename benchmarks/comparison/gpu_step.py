@@ -7,8 +7,6 @@
 It needs the environment of .ci/cuda and two idle cores. On a busy machine only CPU times and counts hold.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import json

@@ -1,7 +1,5 @@
 """One rank of ``gpu_step.py``, which runs on the stand-in for NVIDIA's driver."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import operator

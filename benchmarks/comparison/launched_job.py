@@ -1,7 +1,5 @@
 """Measures for ``real_sizes.py`` how long a killed replica of a launched job takes to train again."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import sys

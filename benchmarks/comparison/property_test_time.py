@@ -6,8 +6,6 @@ Hypothesis's draws depend on the source that it finds, so they are made here, on
 them as the fixture does, in a new process of this interpreter. The time includes imports and baseline runs.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -5,8 +5,6 @@ Ours:    a leader asks the embedded store to commit, until the last of N watchin
          with a vote of every client before it, as in a step of training.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -7,8 +7,6 @@ It needs two idle cores for about 20 minutes, and SeaweedFS for the part ``stora
 tables of the parts that it has run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -3,8 +3,6 @@
 Each loop trains the same model, and appends its events to ``events.jsonl`` in the working directory.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import mmap

@@ -1,7 +1,5 @@
 """Starts the processes of ``real_bytes.py``, and reads their events."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """The part of ``real_bytes.py`` in which jobs restart from a real S3 server, over a link of limited rate."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -6,8 +6,6 @@
 It takes about five minutes on two idle cores. Without torchft, the parts that need it are left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -10,8 +10,6 @@ that only the host's work is measured, which does not depend on their size.
     idle    prints what FTAR's threads use while the loop's body sleeps
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

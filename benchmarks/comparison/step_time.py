@@ -6,8 +6,6 @@
 Measuring needs unshare, ip and tc, and an idle machine. Each job runs in a network namespace of its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

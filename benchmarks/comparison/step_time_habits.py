@@ -5,8 +5,6 @@
 On a CPU a microbatch has one row, and sleeps stand for the GPU's time. On mock GPUs it has all of its rows.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -11,8 +11,6 @@ with their default time-outs, too, which takes minutes more. A stall is the long
 its median step. Needs 8 GiB.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@
 The same tests must first pass without a mutant. The exit status is 1 if they do not, or if a mutant passes.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -5,8 +5,6 @@
 Twelve replicas with steps of 20 virtual seconds and 32 microbatches. Every log is checked.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 FTHSDP_COMPILED=off python benchmarks/forecasts/example_jobs.py [JOB_FILE ...]
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -5,8 +5,6 @@ python benchmarks/forecasts/gpu_loss.py [--hours 3] [--job examples/jobs/paper-9
 Prints the tables of gpu_loss.md, a row at a time. Exit status 1 if a run violates an invariant.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -6,8 +6,6 @@ It measures nothing. Its inputs are the job files, the figures on other benchmar
 and emulated failures of ``fthsdp validate``. So run it again after one of those has changed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import cache

@@ -7,8 +7,6 @@ All of these runs were synchronous: at a failure the whole job went back to a ch
 the source of each figure.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

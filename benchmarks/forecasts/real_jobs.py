@@ -7,8 +7,6 @@ fixed period. ``validate`` then gets the job's folder and a log with the times o
 would give them. The real figure is counted from the job's commits. Each kind takes about three minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import secrets

@@ -5,8 +5,6 @@
 The program trains 12 steps, and saves every third.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

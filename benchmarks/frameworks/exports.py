@@ -1,7 +1,5 @@
 """Reads the models that frameworks export as distributed checkpoints."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -8,8 +8,6 @@ Megatron's wrapper takes the gradients away from torch's Adam. So both runs get 
 and only ``CONVERSION`` counts as changed for fthsdp.
 """
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import json

@@ -6,8 +6,6 @@ Each argument holds flags of examples/megatron_gpt.py. The error is the distance
 relative to the distance that Megatron's own step has moved the weights.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from contextlib import ExitStack, closing

@@ -5,8 +5,6 @@
 With ``--train`` after the name, it is the script of that job.
 """
 
-from __future__ import annotations
-
 import contextlib
 import runpy
 import sys

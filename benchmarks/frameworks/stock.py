@@ -7,8 +7,6 @@ TRANSFORMERS is a checkout of that project. The models come from the Hugging Fac
 not installed is left as it is.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 python stock_witness.py stock|undisturbed|killed SCRIPT [ARGUMENT...]
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -9,8 +9,6 @@ is the distance between the two exported models, relative to the distance that t
 It runs on CPUs, because TRL's loss is 0 on mock GPUs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Mock GPUs hand out memory by the rules of torch's allocator. The Trainer, the dr
 those of a real job.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import json

@@ -1,7 +1,5 @@
 """Trains on a mock GPU for ``gpu_memory.py``, and writes bytes a parameter into the file ``notes``."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 python -m benchmarks.ftar.modelled_ring
 """
 
-from __future__ import annotations
-
 import ctypes
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Starts the processes of FTAR's benchmarks. They are forked after all imports, so each begins at once."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 from multiprocessing.connection import Connection

@@ -9,8 +9,6 @@ what they hold is counted: a leak would grow. Times of all processes are of one 
 by its silence, so times count from when the first of the others has noticed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

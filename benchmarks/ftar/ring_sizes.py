@@ -9,8 +9,6 @@ Large chunks cost few turns of the control plane but leave a ring with little to
 way there and back, and cost memory that is registered with the network for as long as the job runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

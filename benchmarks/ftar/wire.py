@@ -9,8 +9,6 @@ a ring of gloo's isend and irecv. Prints the median, best and 90th percentile of
 processor time of one process, which a busy machine changes least.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import multiprocessing

@@ -4,8 +4,6 @@ The programs come from git clones in one folder, named as ``OWNER/NAME``. Their 
 their data and tokenizers are made up.
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

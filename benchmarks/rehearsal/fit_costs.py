@@ -8,8 +8,6 @@ bursts, and a GPU that trains lowers its clock. So one more coefficient for each
 fitted to the published run that ``published_runs.toml`` marks. The rest are the constants below.
 """
 
-from __future__ import annotations
-
 import io
 import math
 import sys

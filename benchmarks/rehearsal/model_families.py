@@ -6,8 +6,6 @@ Each is loaded from its default config alone, cut to a few layers. ``--write`` u
 ``model_families.md``.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import multiprocessing

@@ -7,8 +7,6 @@ test gets two forks of this process, because torch's own runner would import tor
 names, the tests that ``RESULTS.json`` lacks are run.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os
@@ -46,7 +44,7 @@ def run_rank(suite: Any, case: Any, name: str, rank: int, folder: Path) -> None:
         torch.manual_seed(0)
         getattr(case, name)(test)
         outcome = "passed"
-    except (unittest.SkipTest, SystemExit):  # torch's decorators skip with an exit status
+    except unittest.SkipTest, SystemExit:  # torch's decorators skip with an exit status
         outcome = "skipped"
     except Exception as error:
         traceback.print_exc()

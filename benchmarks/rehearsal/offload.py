@@ -5,8 +5,6 @@
 Each recorded step is timed twice: with the mock's link to the host, and with the paper's 1 GB in 60 ms.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

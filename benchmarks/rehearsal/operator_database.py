@@ -8,8 +8,6 @@ database expects CUDA to refuse and the mock accepts, and the valid calls that f
 names, it compares the operators that ``RESULTS.json`` lacks. It needs ``pip install expecttest``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -6,8 +6,6 @@
 Without names, the programs that have no summary there are run.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -8,8 +8,6 @@ rehearses the named runs again, or those that have no files there. ``CLONES`` is
 ``--write`` puts the tables into ``published.md``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

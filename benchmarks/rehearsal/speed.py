@@ -5,8 +5,6 @@
 It takes about five minutes. With ``--write`` it also renews the table of ``speed.md``.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 ``speed.py`` runs it once for each way to skip the computation, which is its argument.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

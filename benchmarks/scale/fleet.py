@@ -6,8 +6,6 @@ The nodes are sockets of this process on loopback. They speak the launcher's pro
 The exit status is 1 if a phase does not end, or if the restarted launcher ends a rank.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import gc

@@ -5,8 +5,6 @@
 Each file is the summary of a dry run, as ``one_run.py slurm`` or ``--json`` writes it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from pathlib import Path

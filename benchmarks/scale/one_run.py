@@ -8,8 +8,6 @@ slurm   the same job under a real Slurm, on three hosts made of network namespac
 ray     the same under a real Ray, whose hosts have one CPU each
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -6,8 +6,6 @@ Every rank has the shipped driver. A node is lost, a second replica fails in the
 first is killed again while it fetches the state. Several ``--ranks`` run one after another, until one fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -9,8 +9,6 @@ A bug of the section "load" needs no faults.
 The name "unchanged" plants nothing, and shows whether this machine raises false alarms.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -6,8 +6,6 @@ One process plays every rank in turn, with the product's writer and reader and w
 restored state is compared with the tensors from which it was cut.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import math

@@ -10,8 +10,6 @@ together. After each window of virtual time workers wait for each other: how man
 same on any machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -3,8 +3,6 @@
 python -m benchmarks.suites.broken_backends [stores samples ...]
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile

@@ -9,8 +9,6 @@ The name "unchanged" plants nothing. A tool is stopped at its first finding, bef
 PYTEST_ADDOPTS="-k edited" keeps the conformance suite to one of its jobs.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -7,8 +7,6 @@ PATH is an interpreter that has torchft. A test that torchft fails says what it 
 documentation says as much of exactly-once.
 """
 
-from __future__ import annotations
-
 from tests.conformance.compared_jobs import Ours, TorchFT
 from tests.conformance.runtimes import EitherRuntime
 

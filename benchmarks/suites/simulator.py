@@ -3,8 +3,6 @@
 python -m benchmarks.suites.simulator --seed 3 --histories 300
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ It needs s3fs, SeaweedFS (tests/ftruntime/checkpoints/s3.py), memory of four tim
 much disk space. ``--write`` puts the table into checkpoints.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

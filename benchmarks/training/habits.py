@@ -5,8 +5,6 @@
 The jobs run under the real launcher and store, with ranks forked from this process.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import copy

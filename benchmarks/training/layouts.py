@@ -7,8 +7,6 @@ an undisturbed run. The survivor waits for the killed replica, so all bits must 
 trains the other's samples meanwhile, which may add gradients in another order.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import random

@@ -6,8 +6,6 @@ Each trains 20 steps of 2 x 32 tokens in a process of its own, on one thread, an
 ``save_total_limit=1``. The CPU time is that of ``train()``, and the memory is the peak of the whole process.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

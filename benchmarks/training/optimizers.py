@@ -9,8 +9,6 @@ its checkpoint. The table gives the distance from the plain loop, relative to th
 has moved. The ranks are forked from this process, so that the libraries are imported once.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import importlib.util

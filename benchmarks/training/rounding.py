@@ -5,8 +5,6 @@
 The two differ only in the kernel for attention. The table goes into ``rounding.md``.
 """
 
-from __future__ import annotations
-
 import codecs
 import math
 import this

@@ -6,8 +6,6 @@ Real processes over gloo, with a constant batch. The result is compared with a j
 ranks in every step, and with plain torch in one process. Ranks are forked, so a restart imports nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import statistics

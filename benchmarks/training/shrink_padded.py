@@ -5,8 +5,6 @@
 Two replicas run over gloo under the real launcher. The result is compared with plain torch in one process.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

@@ -3,8 +3,6 @@
 python -m benchmarks.training.slow_saves [--at-once 26] [--only safe] [--write]
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import re

@@ -1,8 +1,6 @@
 """The training script of ``slow_saves.py``: one loop with fthsdp or with ``dcp.async_save``, on storage
 that takes ``save_s`` for each checkpoint. It prints ``@ STEP`` as it begins a step."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Writes and opens a shuffled stream of numbered rows with each of four libraries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -7,8 +7,6 @@ What is compared is the loss and gradient norm that torchtitan logs, and the exp
 passed on to torchtitan 0.3, whose pipeline parallelism needs torch 2.14. 0.4 needs torch 2.16.
 """
 
-from __future__ import annotations
-
 import benchmarks.training.titan_shims  # isort: skip # noqa: F401
 
 import argparse

@@ -5,8 +5,6 @@
 That runs ``fthsdp.titan`` with the recipe ``llama3``. Import this module before the rest of torchtitan.
 """
 
-from __future__ import annotations
-
 from benchmarks.training.titan_shims import TEXTS, ByteTokenizer, dense_attention  # isort: skip
 
 from pathlib import Path

@@ -7,8 +7,6 @@ The recipes keep their optimizers, losses and loaders. They get fewer layers, na
 data, and plain torch in place of GPU kernels. ``.ci/titan`` installs what this needs.
 """
 
-from __future__ import annotations
-
 import benchmarks.training.titan_kernels  # isort: skip # noqa: F401
 from benchmarks.training.titan_shims import TEXTS, ByteTokenizer  # isort: skip
 

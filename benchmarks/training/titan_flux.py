@@ -1,7 +1,5 @@
 """Shrinks the debug recipe of torchtitan 0.4's Flux, and gives it small random encoders and local images."""
 
-from __future__ import annotations
-
 import benchmarks.training.titan_shims  # isort: skip # noqa: F401
 
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Replaces the GPU kernels of torchtitan 0.4 by plain torch, and its products in bfloat16 by float32."""
 
-from __future__ import annotations
-
 import benchmarks.training.titan_shims  # isort: skip # noqa: F401
 
 from functools import partial

@@ -3,8 +3,6 @@
 It supplies what torchtitan asks of a GPU, attention with a backward pass, and text that needs no download.
 """
 
-from __future__ import annotations
-
 import os
 
 os.environ |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}

@@ -1,7 +1,5 @@
 """Keeps the tests apart, and notes this host's hardware for the report."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator, Iterator
 from unittest import mock

@@ -1,7 +1,5 @@
 """Finds this host's GPUs, NICs and optional libraries. Each ``lacks_`` function returns what is missing."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """FTAR, its transport, and the libraries to which it falls back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

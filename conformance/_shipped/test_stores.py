@@ -1,7 +1,5 @@
 """The consensus stores, each with a server of its own on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """The launcher, the store and the Trainer together, under faults."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, ClassVar, Final
 

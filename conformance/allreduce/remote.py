@@ -1,7 +1,5 @@
 """A proxy for an all-reduce back end that runs in another process, so that a test can kill it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from conformance.processes import Process, ProcessFailed

@@ -1,7 +1,5 @@
 """Runs a ring of all-reduce back ends for tests. As in a job, one thread makes all calls to a member."""
 
-from __future__ import annotations
-
 import queue
 import sys
 import threading

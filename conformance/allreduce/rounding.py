@@ -1,7 +1,5 @@
 """What the shipped all-reduces must also do with ``ftar.wire_dtype`` bfloat16, which plug-ins lack."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Stalls a member of an all-reduce at one line of its back end, as a descheduled thread would be."""
 
-from __future__ import annotations
-
 import sysconfig
 import time
 from pathlib import Path

@@ -9,8 +9,6 @@ the last parameter is optional. Neither a job nor another process can load such 
 skipped and it cannot be certified.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """Draws the replicas and steps of a failed test case, from the records of its run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from faultinject import JobShape

@@ -4,8 +4,6 @@ The Trainer's timeouts and the long faults shrink by one factor, so each fault o
 Only a pass counts. An example that fails runs again as it was drawn, and that gives the verdict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

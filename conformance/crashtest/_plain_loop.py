@@ -1,7 +1,5 @@
 """Repeats a run of a recipe in the plain loop, and compares the two step by step."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import Counter

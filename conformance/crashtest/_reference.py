@@ -1,7 +1,5 @@
 """Compares a job with its reference: the plain script that was converted (``probe/alignment.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

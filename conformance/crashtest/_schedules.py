@@ -1,7 +1,5 @@
 """Tests one job under many schedules with the same baseline runs, and sums them up by guarantee."""
 
-from __future__ import annotations
-
 import copy
 import shlex
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds the hard situations (``faultinject/_situations.py``) that a run of a crash test has met."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from faultinject import JobShape, kind_of

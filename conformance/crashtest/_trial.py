@@ -1,7 +1,5 @@
 """The crash test of one recipe (``conformance/whole_jobs``), which compares every run with the plain loop."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections import Counter

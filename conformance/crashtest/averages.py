@@ -5,8 +5,6 @@ each tensor's *sketch*, a few random projections. Projections are linear, so an 
 the parameter's sketch in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Finds the checkpoints that a tested job has written, and damages or moves them between two submissions."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import shutil

@@ -3,8 +3,6 @@
 An *aspect* is a topic of the report, such as weights or samples. A *part* is a field of ``records.Update``.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ forget its best loss and overwrite the best weights. A plain job's last exports 
 earlier ones are mostly parts of checkpoints. A Trainer writes its checkpoints itself, so all others count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A *case* is the faults of one run. An *event* is one fault, together with any other that it needs.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence

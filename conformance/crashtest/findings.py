@@ -1,7 +1,5 @@
 """Defines the properties that a crash test checks, and formats the differences that it finds."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

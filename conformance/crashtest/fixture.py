@@ -1,7 +1,5 @@
 """What the pytest fixture ``crashtest`` gives a test."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Hashable, Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ rollback starts a branch. Other jobs log no ids. Their resume point is found by 
 restarted process with a step of the fault-free run, or of the same run.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections import Counter, defaultdict

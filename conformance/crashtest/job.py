@@ -1,7 +1,5 @@
 """Describes the job under test, and builds the commands that start and restart it."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 from collections.abc import Callable, Sequence

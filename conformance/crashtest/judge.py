@@ -10,8 +10,6 @@ Each step is checked by the strictest rule that applies. Methods add the steps t
 Then the run as a whole must have lost nothing that was saved (``restarts``), and must finish successfully.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import math

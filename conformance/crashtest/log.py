@@ -1,7 +1,5 @@
 """Reads the log that the probes of a run have written."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter, defaultdict
 from pathlib import Path

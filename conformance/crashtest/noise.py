@@ -1,7 +1,5 @@
 """Learns from the undisturbed runs what differs without any fault, and so cannot be blamed on one."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise

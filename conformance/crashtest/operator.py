@@ -3,8 +3,6 @@
 It uses only the public CLI, and records its observations and commands in the ``Submission`` for later checks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

@@ -1,7 +1,5 @@
 """The result of a crash test, and its text."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Writes the report of a crash test for a CI: as JSON, and as JUnit XML."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

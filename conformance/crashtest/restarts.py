@@ -3,8 +3,6 @@
 Each check yields an error message, or "" if it passes.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

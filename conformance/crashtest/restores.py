@@ -4,8 +4,6 @@ No sum lies between two such states, so rounding excuses no difference. Both com
 also apply to an elastic job, whose steps vary between runs.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise

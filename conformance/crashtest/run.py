@@ -1,7 +1,5 @@
 """What is known about one run of a tested job, and about each of its submissions."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks that each sample is trained once, for jobs whose steps rightly differ from run to run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ The scheduler also injects the faults that hit the whole job. The *probe*, the t
 the job's processes, decides when: at the fault's step and point, it creates a marker file and waits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """Starts the commands of a crash test as forks of servers that have imported torch, and ends them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Runs a crash test: first without faults, then with each set of faults. Failing sets are minimised."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

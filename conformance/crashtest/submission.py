@@ -4,8 +4,6 @@ A Python script, torchrun and ``fthsdp launch`` run in forks, which start in mil
 is executed. The probe gets into all Python processes through the launcher's hook.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -1,7 +1,5 @@
 """Checks a Trainer's all-reduce: the random projections of the gradients must add up to those of the sum."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Runs the real torchrun with ranks that are forks, which saves each of them the import of torch."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

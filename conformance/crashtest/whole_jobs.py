@@ -1,7 +1,5 @@
 """Runs the whole jobs of the conformance suite, several at a time, since each mostly waits for restarts."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import tempfile

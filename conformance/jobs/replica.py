@@ -1,7 +1,5 @@
 """Lets tests make a job compute gradients, apply updates and load states in any order, as a driver may."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any, NamedTuple

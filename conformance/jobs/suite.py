@@ -9,8 +9,6 @@ The tests run in one process, and compare with an undisturbed job. Under ``torch
 all ranks of one replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from typing import Any, ClassVar, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Reads shards of iterable data with the trainer's own reader, from any epoch or saved state."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

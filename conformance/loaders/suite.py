@@ -12,8 +12,6 @@ also after ``load_state_dict``. The trainer itself verifies only the first batch
 end of an epoch too, give data whose shards have fewer batches than the class attribute ``batches``.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections.abc import Callable, Iterator, Mapping

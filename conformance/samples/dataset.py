@@ -1,7 +1,5 @@
 """A map-style dataset as a sample source, so that one suite tests both."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Generates sequences of sample reads like a job's, and finds the shortest sequence in which two reads of one
 sample return different data."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Reads a source in processes set up as other ranks, and finds the setting that makes a sample differ."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 from collections.abc import Callable, Sequence

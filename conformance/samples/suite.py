@@ -11,8 +11,6 @@ The ledger records which sample numbers were trained. So exactly-once holds only
 sample in every process, whatever was read before.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

@@ -1,7 +1,5 @@
 """What the pytest fixture ``dry_run`` gives a test (docs/dry-runs.md)."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

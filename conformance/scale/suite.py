@@ -6,8 +6,6 @@ class TestMine(ScaleConformance):
         return "train.py --steps 8"
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar
 

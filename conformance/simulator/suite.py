@@ -4,8 +4,6 @@ class TestRuntime(SimulatorConformance):
     examples = 500
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 from pathlib import Path

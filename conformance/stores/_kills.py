@@ -5,8 +5,6 @@ the places at which the back end's Python code calls a native function, such as 
 later one is killed as one of these calls returns. Kills at random times reach the inside of such a call.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Checks what ``fthsdp status`` gets from a store."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Checks that a watcher ends up knowing what the store holds, whenever its watch began."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Formats store requests and replies as short lines for failure messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

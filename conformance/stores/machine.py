@@ -5,8 +5,6 @@ generated relative to that content (the current, previous or next incarnation), 
 state.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import hypothesis

@@ -1,7 +1,5 @@
 """Fixtures of store tests: the store under test, and members that send it requests."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time

@@ -1,7 +1,5 @@
 """A TCP relay between clients and their store, with which tests drop replies and cut connections."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

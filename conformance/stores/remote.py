@@ -1,7 +1,5 @@
 """Store workloads that run in other processes, and checks of their combined results."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Sequence

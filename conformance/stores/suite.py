@@ -12,8 +12,6 @@ To test your own store::
             server.kill()
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import operator
@@ -645,7 +643,7 @@ def _tries(most: int) -> Iterator[int]:
 def _never_raises() -> Iterator[None]:
     try:
         yield
-    except (Broken, Misuse):
+    except Broken, Misuse:
         raise
     except Exception as error:
         came = f"{type(error).__name__}: {cut(str(error))}"

@@ -1,7 +1,5 @@
 """Builds the heads and records of a small job, for tests of stores."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ftruntime.protocol import store as s

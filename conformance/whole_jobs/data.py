@@ -1,7 +1,5 @@
 """The kinds of data that recipes give to the Trainer. All of them hold the samples of ``parts``."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

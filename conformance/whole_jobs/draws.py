@@ -1,7 +1,5 @@
 """Draws random numbers for the jobs, and checks that the runtime's seeds never repeat them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import Final

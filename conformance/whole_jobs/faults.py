@@ -4,8 +4,6 @@ A feature can go wrong in any recovery, and a job's start costs more than its st
 gets all of these episodes in one run, unless it is brief. The seed chooses the replicas and ranks they hit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 from typing import Any, Final, NamedTuple

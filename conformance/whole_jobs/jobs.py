@@ -6,8 +6,6 @@ A brief job has few faults, and covers what the others cannot have: other number
 between two submissions, and further kinds of data.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from .faults import BRIEF_STEPS, SAVE_EVERY, STEPS

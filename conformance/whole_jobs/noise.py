@@ -1,7 +1,5 @@
 """Makes a CPU's kernels round differently each time, as those of a GPU do that add up in any order."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any, Final

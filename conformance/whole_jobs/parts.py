@@ -1,7 +1,5 @@
 """The models, optimizers and samples of the recipes. The Trainer's script and the plain loop share them."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Any, Final

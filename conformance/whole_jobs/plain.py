@@ -1,7 +1,5 @@
 """The reference of a job: a plain loop in one process, which uses nothing of the runtime."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Describes the model, optimizer, data, layout and settings of a training job."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Final, NamedTuple

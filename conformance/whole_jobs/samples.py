@@ -4,8 +4,6 @@ The plain loop trains whatever the job was seen to train, and a run with faults 
 Neither would notice an order that is wrong in every run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import count, cycle, islice

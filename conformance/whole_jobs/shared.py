@@ -1,7 +1,5 @@
 """Checks ``job.share``, whose values arrive at times that the plain loop cannot know."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

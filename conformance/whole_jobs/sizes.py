@@ -4,8 +4,6 @@ Where a threshold separates two paths, its value lies among the sizes of the mod
 1,024 bytes. Where it cuts a tensor into pieces, the last piece is shorter than the others.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import Final

@@ -1,7 +1,5 @@
 """What a script keeps beside its model, and the hooks that change it. The plain loop runs the same hooks."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, OrderedDict
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 fthsdp launch ... -- -m campaign.train RECIPE
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """Habits of public trainers that keep state in the process, so that an old one differs from a new one."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

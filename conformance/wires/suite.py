@@ -9,8 +9,6 @@ Control messages (``words``) must arrive in order, and written data before the m
 write must complete exactly once. A late write to a revoked buffer must not reach the buffer that replaced it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

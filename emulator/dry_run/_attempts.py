@@ -1,7 +1,5 @@
 """Repeats a dry run until the script runs at all the ranks that it needs, on one host or on several."""
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 import time

@@ -4,8 +4,6 @@ A jump names a line, and Python chooses among the instructions of that line the 
 that fits. In ``x = (``, that would store the loop's iterator. So each jump is checked by its offset.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import linecache

@@ -3,8 +3,6 @@
 A loader for real data fills a shuffle buffer before its first batch, which takes seconds.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Says in words what a fault of a dry run has done, and when."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from faultinject import AnyFault, JobShape, kind_of, ranks_of

@@ -3,8 +3,6 @@
 That is what it takes here, plus the large tensors that the mock keeps as zeros without memory.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import time

@@ -1,7 +1,5 @@
 """Measures in a Trainer's rank what a forecast must know of the job, besides its memory and its step."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import defaultdict

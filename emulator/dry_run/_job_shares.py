@@ -1,7 +1,5 @@
 """Completes the ``data_rank`` that the ranks of a ``Job`` give, if only some of them run the script."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 

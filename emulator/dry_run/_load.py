@@ -3,8 +3,6 @@
 The processes append to files in ``FOLDER``, which the dry run deletes once it has read them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from collections import Counter, defaultdict

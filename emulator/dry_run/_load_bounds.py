@@ -5,8 +5,6 @@ children and its peers in the other replicas. A start publishes each endpoint on
 files for each rank. The constants leave a sound job room, but none for a further factor of the ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, get_args
 

@@ -5,8 +5,6 @@ counts are cut at each of its optimizer steps. What timers send, such as heartbe
 a slow machine has more of it in a step. ``_load.py`` adds the counts up.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

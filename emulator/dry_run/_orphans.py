@@ -1,7 +1,5 @@
 """Finds and reaps the processes that a dry run adopts, such as the loader workers of a killed rank."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Collection

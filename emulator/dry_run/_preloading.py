@@ -3,8 +3,6 @@
 Each node's warm process would otherwise repeat that work, and again after each loss of the node.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -1,7 +1,5 @@
 """Runs the ranks of a dry run in their scratch folder. The launcher and the nodes stay outside."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Sequence

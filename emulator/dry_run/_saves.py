@@ -4,8 +4,6 @@ The script's ``dcp.save`` and Megatron's ``dist_checkpointing.save`` write nothi
 into the dry run's folder.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

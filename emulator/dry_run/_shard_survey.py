@@ -1,8 +1,6 @@
 """Reads the first batches of other ranks' data shards: the real job may refuse one of them, and all processes
 must find the same batches there."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

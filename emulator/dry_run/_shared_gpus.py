@@ -1,7 +1,5 @@
 """Adds up the memory of the ranks that allocate on one GPU, since each process has mock GPUs of its own."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final

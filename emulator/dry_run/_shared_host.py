@@ -1,7 +1,5 @@
 """Lets thousands of placeholder ranks share a host, where a real job has eight ranks."""
 
-from __future__ import annotations
-
 import errno
 import random
 from collections import deque

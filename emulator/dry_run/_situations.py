@@ -1,7 +1,5 @@
 """Finds the hard situations (``faultinject/_situations.py``) that a dry run has met."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

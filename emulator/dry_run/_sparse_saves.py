@@ -3,8 +3,6 @@
 Those are zeros, so the files read as before, and take almost no disk.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """Notes what a starting rank is busy with, so that the progress can name what takes the time."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import os

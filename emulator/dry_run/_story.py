@@ -1,7 +1,5 @@
 """Keeps the faults and recoveries of a dry run in its folder, and draws its chart from what is stored."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final, Literal

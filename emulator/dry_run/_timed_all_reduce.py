@@ -3,8 +3,6 @@
 The all-reduce that a dry run really makes runs on other threads, and often sums only tracked elements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

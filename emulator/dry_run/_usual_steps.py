@@ -1,7 +1,5 @@
 """Keeps the steps that a fault has changed out of the prediction, which describes the job without faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from ftruntime.driver import Work

@@ -4,8 +4,6 @@ Each Python process installs them through the launcher's start-up hook. A tempor
 ``PATH`` and ``LD_LIBRARY_PATH``, and holds a mock ``nvidia-smi``, a mock NVML and the run's settings.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

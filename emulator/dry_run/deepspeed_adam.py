@@ -1,7 +1,5 @@
 """Lets DeepSpeed's default optimizer run on mock GPUs. DeepSpeed would compile its kernel with nvcc."""
 
-from __future__ import annotations
-
 import sys
 from types import SimpleNamespace
 from typing import Any

@@ -1,8 +1,6 @@
 """Adapts the ``Trainer`` to a run on mock GPUs. It records every step for checking, injects faults, and makes
 replicas exchange tracked elements of the tensors that are too large."""
 
-from __future__ import annotations
-
 import os
 import reprlib
 import weakref

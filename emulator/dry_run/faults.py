@@ -1,7 +1,5 @@
 """Validates the faults of a run on mock GPUs, finds their target ranks, and draws random schedules."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from functools import lru_cache
@@ -64,7 +62,7 @@ def script_steps(folder: Path) -> int:
     """Return the last step that the script has asked for, which the job may have passed, or 0."""
     try:
         return int((folder / SCRIPT_STEPS).read_text())
-    except (OSError, ValueError):  # a kill may have emptied the file
+    except OSError, ValueError:  # a kill may have emptied the file
         return 0
 
 

@@ -1,7 +1,5 @@
 """Lets the checker see which samples each rank of a dry run was fed, in any layout and for streams."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

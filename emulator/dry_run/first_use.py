@@ -1,7 +1,5 @@
 """Compiles the libraries of a first dry run side by side, while the command imports torch."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

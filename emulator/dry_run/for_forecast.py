@@ -1,7 +1,5 @@
 """Gathers what the ranks have reported into the file from which ``fthsdp validate`` takes the job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 

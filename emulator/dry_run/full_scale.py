@@ -1,7 +1,5 @@
 """Writes the settings with which ``fthsdp emulate`` repeats a mock-GPU run at full scale in virtual time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """Adds up the host memory of the ranks of each host, and compares the fullest with what a host has."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The launcher writes the settings into the job's folder. A node with mock GPUs jo
 so fake tensor values never enter a real job. This file does not import torch, which a launcher does not need.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import os

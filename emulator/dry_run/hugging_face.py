@@ -5,8 +5,6 @@ every weight. So a checkpoint is never downloaded: the loader gets placeholders 
 zeros that take no memory (``gpu/backend.cpp``). Nothing is written to Hugging Face's cache.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import os

@@ -3,8 +3,6 @@
 Either may need more memory than the first steps. They run after those steps, and are not timed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import sys

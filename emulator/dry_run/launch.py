@@ -1,7 +1,5 @@
 """Starts the processes of a dry run: as torchrun would, or as ``fthsdp launch`` does."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

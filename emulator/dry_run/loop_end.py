@@ -10,8 +10,6 @@
 The iteration in progress is completed first, as if its last statement were ``break``.
 """
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 import threading

@@ -1,7 +1,5 @@
 """Judges from the ranks' reports whether a program fits into its GPUs, and says what that answer covers."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -5,8 +5,6 @@ There are two differences. A CPU thread replaces the GPU kernel, and uses the sa
 slots are registered with nixl as host memory, since that is what backs a mock GPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Gives mock GPUs to the ranks of a node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -3,8 +3,6 @@
 As under ``fthsdp launch``, each fork server (*warm process*) imports the script's libraries and forks ranks.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -5,8 +5,6 @@ therefore delay their votes while a replica starts or fetches the state, except 
 transfer. If the steps still run out, they move the job's end, as a restart with more steps does.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ and its event loop, without torch and without threads. That process is a child o
 that runs the script. As in a collective, a placeholder rank finishes a gradient only when that rank has.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import ipaddress

@@ -1,7 +1,5 @@
 """The file in a dry run's folder from which ``fthsdp validate`` takes the job's sizes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

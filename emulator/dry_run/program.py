@@ -1,7 +1,5 @@
 """Tells what kind of program the user has named, and checks that it exists."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shutil

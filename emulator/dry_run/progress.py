@@ -3,8 +3,6 @@
 Leaders leave small files in the job's folder, so this works across hosts, and while the store is away.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shutil

@@ -4,8 +4,6 @@ A child process imports this module while it is still importing torch, perhaps o
 So the runtime's modules that need torch are imported late.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import os

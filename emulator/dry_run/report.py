@@ -1,8 +1,6 @@
 """Defines the reports that a dry run's processes send to ``fthsdp run``. They go through a file, which that
 command deletes at the end."""
 
-from __future__ import annotations
-
 import enum
 import os
 from functools import cache

@@ -4,8 +4,6 @@ It runs the launcher and the nodes as child processes, starts them again after a
 repairs hosts, and ends a job that has stalled. It starts no thread, so that its children can be forks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """The driver of a rank that runs the user's script on mock GPUs."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from faultinject.live._slow_fetch import LAG_STEPS

@@ -3,8 +3,6 @@
 An *axis* is a placeholder with the list or range of values that ``--vary`` gives it.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

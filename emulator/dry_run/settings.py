@@ -1,7 +1,5 @@
 """The settings of a dry run: its program, its faults, and the ranks that run the program."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """A tiny stand-in for a rank's model shard: a few numbers per bucket, with gradients derived from samples."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Any

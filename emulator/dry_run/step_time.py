@@ -1,7 +1,5 @@
 """Predicts and reports the step time from the GPU operations that ranks recorded on mock GPUs."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

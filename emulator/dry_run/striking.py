@@ -1,7 +1,5 @@
 """Injects faults into the ranks of a dry run, and logs them for ``fthsdp check``."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Writes the summary of a dry run, as lines and as JSON: what was real, the memory, and what went wrong."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ A tensor that has values stands for itself, and a larger one is represented by i
 (``gpu/tracking.py``). That is a view of the tensor, so the shipped code reads and overwrites it.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from typing import Final

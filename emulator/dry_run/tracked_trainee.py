@@ -6,8 +6,6 @@ parameter, which is derived from the step's samples. That sum becomes the parame
 update. The loss, the metrics and the changes of buffers (``Totals``) are summed as they are.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ The test's name is in a variable, and the finding is a note of the scratch folde
 test starts count too. A test runner imports this module before torch.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

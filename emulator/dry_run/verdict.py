@@ -1,7 +1,5 @@
 """Carries a dry run out and judges it, for ``fthsdp run`` and ``fthsdp launch``."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

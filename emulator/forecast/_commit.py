@@ -1,7 +1,5 @@
 """Counts the commit, which is part of each step of a Trainer, and which a synchronous job does not have."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from emulator.gpu.timing.commit import commit_seconds

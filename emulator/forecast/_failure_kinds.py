@@ -3,8 +3,6 @@
 The seeds of a job that seldom fails draw one failure each. So each kind also gets a short run of its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ steps, and strike at the same point of a step as before. The result is an ordina
 checked and replayed. The length of a recovery is only estimated here; ``were_steady`` verifies it afterwards.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from bisect import bisect_right

@@ -3,8 +3,6 @@
 Of the compared systems, a user can run only checkpoint and restart. The others are bounds, or not public.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Builds the go or no-go verdict on a planned job, with its reasons and supporting figures."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import median

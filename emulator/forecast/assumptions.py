@@ -1,7 +1,5 @@
 """Lists the inputs of a forecast, each marked as measured, predicted, typed by the user or default."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ._commit import commit_share

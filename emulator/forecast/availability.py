@@ -1,8 +1,6 @@
 """Computes the losses that build up over days and so are not emulated: waiting for spare hosts, maintenance,
 going back to a checkpoint when all replicas fail at once, and the script's seeks, pauses and commits."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 

@@ -4,8 +4,6 @@ Each check is arithmetic on the job file. A failed check searches for the neares
 suggests it. Candidate settings are checked with ``suggest`` off, so that the search does not recurse.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable

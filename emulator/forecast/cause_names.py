@@ -4,8 +4,6 @@ The classification is pessimistic. A failure takes its host out for repair, unle
 otherwise, or every word of its cause is known to describe something milder. Only whole words are compared.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from fnmatch import fnmatchcase

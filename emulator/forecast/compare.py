@@ -4,8 +4,6 @@ The two baselines use the published cost of each failure, and fthsdp uses the ti
 Wherever fthsdp stalls for less time, the comparison names a test that demonstrates this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,8 +1,6 @@
 """Computes what a script's own habits cost: the seek of a restarted replica in a stream that has no state,
 and the pauses for evaluation. ``ftruntime/train/README.md`` says who waits for either."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

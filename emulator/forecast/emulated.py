@@ -7,8 +7,6 @@ full-size replica. ``tests/emulator/forecast/test_emulated.py`` compares such a 
 ranks.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Colours are placeholders such as "@good", which the page fills in from its curre
 same colours for training, for an absent replica, and for a stall of all replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Any

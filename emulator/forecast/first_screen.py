@@ -1,7 +1,5 @@
 """Words the first screen of an answer, for the terminal and the page: what a decision needs, and no more."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import date, timedelta
 from typing import Final

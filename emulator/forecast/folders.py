@@ -3,8 +3,6 @@
 *Typed* values are those that the user has given, by dotted key such as ``layout.replicas``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -59,7 +57,7 @@ def open_folder(path: Path) -> Folder:
             raise ConfigError(f"the dry run in {path} {planning.problem}; make it pass, with {DRY_RUN}")
         config = read_config(path)
         checkpoint_bytes = 0 if planning else _checkpoint_bytes(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         remedy = "name the --folder of fthsdp run --replicas, or of fthsdp launch"
         raise ConfigError(f"{path} holds no dry run and no real run; {remedy}") from None
     except (OSError, msgspec.MsgspecError, RecursionError) as error:

@@ -6,8 +6,6 @@ fifty points, too many to emulate. It reuses the emulator's failures, GPU alloca
 restart instead of running the protocol. ``benchmarks/forecasts/gpu_loss.py`` compares it with emulated runs.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A run's history, derived from its event log: each replica's states, the faults, and the stalls."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -4,8 +4,6 @@ Every key has its unit in its name. Defaults are the published ones where there 
 2602.00277), so a short file is enough. ``job_file.py`` reads it, and names the line of whatever is wrong.
 """
 
-from __future__ import annotations
-
 import math
 from datetime import date
 from typing import Literal

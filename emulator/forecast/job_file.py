@@ -3,8 +3,6 @@
 Every mistake of the user raises a ConfigError of one line, which names the line in the file.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

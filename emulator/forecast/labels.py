@@ -1,7 +1,5 @@
 """What the terminal and the page call the names in summary.json, which programs read and which stay."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _LABELS: Final = {

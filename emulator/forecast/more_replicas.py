@@ -1,7 +1,5 @@
 """Estimates by arithmetic whether a job of one replica would train more if its GPUs formed several."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from emulator.gpu.timing.commit import commit_seconds

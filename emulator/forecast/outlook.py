@@ -1,8 +1,6 @@
 """Works out what a decision needs beside the goodput: the risk of a rollback, the cost of a late failure, and
 the assumptions on which the job's duration depends most."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ They are derived from the cost of the emulated failures, without further emulati
 all replicas and the downtime of one; both losses grow with the failure rate.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 

@@ -3,8 +3,6 @@
 The name of a key ends in its unit, so a bare number is in that unit, and a number with a unit is converted.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Measures the step time, the restarts and the failures of a real job, from the logs in its folder."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path

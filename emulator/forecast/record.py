@@ -1,7 +1,5 @@
 """Scales a failure log to the job's size, and summarises how it was read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import faultinject

@@ -11,8 +11,6 @@ of the job, and starts at a different time in the log. An outage of the whole si
 together.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from bisect import bisect_left

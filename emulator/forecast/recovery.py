@@ -4,8 +4,6 @@ Each function names the figures that it uses. They describe the published system
 project's runtime are emulated, never assumed. Source of all figures: second-hand notes on arXiv 2602.00277.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

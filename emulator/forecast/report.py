@@ -1,7 +1,5 @@
 """The report: one self-contained HTML file, with the verdict first."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import date
 from importlib.resources import files

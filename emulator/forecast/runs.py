@@ -3,8 +3,6 @@
 A result depends only on the job and the seed, not on the machine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -83,7 +81,7 @@ class ResultCache:
             found = msgspec.json.decode((self._folder / f"{task.name}.json").read_bytes(), type=SeedResult)
             if task.keep is None or RunDir.open(task.keep).summary()["trace_hash"] == found.trace_hash:
                 return found
-        except (OSError, msgspec.DecodeError, ConfigError, KeyError):
+        except OSError, msgspec.DecodeError, ConfigError, KeyError:
             pass
         return None
 
@@ -150,7 +148,7 @@ def _in_pool(
 def _noted(note: Path) -> int:
     try:
         return int(note.read_text())
-    except (OSError, ValueError):  # not begun, or just being written
+    except OSError, ValueError:  # not begun, or just being written
         return 0
 
 

@@ -1,7 +1,5 @@
 """Emulates and checks one seed of a job, and returns a small serialisable result."""
 
-from __future__ import annotations
-
 import dataclasses
 import tempfile
 from collections.abc import Iterator, Mapping

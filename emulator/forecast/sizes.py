@@ -3,8 +3,6 @@
 What the runtime adds to the model's own memory comes from ``ftruntime/rank_memory.py``.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import NamedTuple

@@ -5,8 +5,6 @@ file gives the failure rate. So the runs only have to estimate the cost per fail
 by that rate. This ratio estimator needs far fewer emulated hours.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import fmean, stdev

@@ -4,8 +4,6 @@ It counts the hosts that are in repair at a time and the moments at which all re
 the worst bursts, which are then emulated. Drawn failures are surveyed too if they include power cuts.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator

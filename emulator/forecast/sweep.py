@@ -1,7 +1,5 @@
 """Sweeps job settings: evaluates each combination as ``fthsdp validate`` does, and finds the best."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 from statistics import fmean

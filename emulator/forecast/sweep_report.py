@@ -1,7 +1,5 @@
 """Output of a sweep: a table in the terminal, and a page with its curves."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from ._sooner import LONGEST_DAYS

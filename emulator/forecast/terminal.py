@@ -1,7 +1,5 @@
 """Terminal output of a validation: a progress bar, then a short answer."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterable

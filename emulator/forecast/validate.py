@@ -1,7 +1,5 @@
 """Validates a job: checks that it fits its machines and, only if it does, emulates it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

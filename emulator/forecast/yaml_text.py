@@ -1,7 +1,5 @@
 """Reads the YAML of a job file within bounds, and keeps the line of each key for messages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

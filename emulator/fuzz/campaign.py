@@ -1,7 +1,5 @@
 """Runs fuzzing cases in one or several processes, and yields their results in order of case number."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack

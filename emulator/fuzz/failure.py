@@ -4,8 +4,6 @@ case.json holds the minimised case, and is enough to run it again. schedule.json
 same case as input for ``fthsdp emulate``. drawn.json holds the case before it was minimised.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``fthsdp fuzz --simulator``: runs a campaign of simulated histories, or replays one."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

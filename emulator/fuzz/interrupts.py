@@ -4,17 +4,13 @@ Python raises KeyboardInterrupt wherever the program happens to be. Inside a cal
 collector, such as the one that Hypothesis installs, the exception is only printed and then ignored.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterable, Iterator
 from types import FrameType
-from typing import NoReturn, TypeVar
-
-_Thing = TypeVar("_Thing")
+from typing import NoReturn
 
 
-def heeding(things: Iterable[_Thing]) -> Iterator[_Thing]:
+def heeding[Thing](things: Iterable[Thing]) -> Iterator[Thing]:
     """Yield ``things``. Ctrl-C raises KeyboardInterrupt at once and, in case that is swallowed, again before
     the next item."""
     asked = False

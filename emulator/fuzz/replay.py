@@ -1,7 +1,5 @@
 """Runs a saved case again and prints its events."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Prints a fuzzing run's progress line and its final tables."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Mapping

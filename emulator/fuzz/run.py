@@ -4,8 +4,6 @@ unless a crash loop has used up its retries.
 Nothing is written to disk. Samples have ids but no text, because their content does not affect the protocol.
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import signal
@@ -222,7 +220,7 @@ def _deadline(seconds: float) -> Iterator[None]:
 
     try:
         before = signal.signal(signal.SIGPROF, up)
-    except (ValueError, AttributeError):  # not in the main thread, or not on this system: no deadline
+    except ValueError, AttributeError:  # not in the main thread, or not on this system: no deadline
         yield
         return
     report, sys.unraisablehook = sys.unraisablehook, report_others

@@ -1,7 +1,5 @@
 """Adds up the results of a fuzzing run's cases, in order of case number."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -8,8 +8,6 @@ reach them. Free pages can be released between blocks that are in use, but until
 stay with their stream. So far more may be reserved than is ever allocated.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 from bisect import bisect_left, bisect_right, insort

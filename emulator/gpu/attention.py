@@ -3,8 +3,6 @@
 Unfused attention would keep a matrix of scores for the backward pass, and overstate memory many times.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cache
 from typing import Any

@@ -1,7 +1,5 @@
 """The block masks of FlexAttention, whose sparsity decides the time of its kernels."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Says how the mock's C++ library is built. It imports no torch, so a first compile can begin before that."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from typing import Final

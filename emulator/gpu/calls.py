@@ -1,7 +1,5 @@
 """The arguments of one call of an operator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Computes the results of mock collectives. Tensors too large to hold real data take part, but send none."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import reduce
 from typing import Any, NamedTuple

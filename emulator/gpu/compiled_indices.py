@@ -4,8 +4,6 @@ The mock skips the graph's fused kernels, so a bad index would go unnoticed ther
 checked before the graph runs. That is possible only if they are inputs of the graph or slices of inputs.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ These are the graph's integer outputs and the block masks of its FlexAttention. 
 of the graph. An integer tensor that depends on floating-point values stays in the graph.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Replaces what would generate GPU code: ``torch.compile``, FlexAttention and Triton."""
 
-from __future__ import annotations
-
 import importlib.util
 import math
 import sys

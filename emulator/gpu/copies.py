@@ -1,7 +1,5 @@
 """Implements ``copy_`` to, from and between mock GPUs, synchronizing wherever CUDA would."""
 
-from __future__ import annotations
-
 from functools import lru_cache, partial
 
 from torch import Tensor

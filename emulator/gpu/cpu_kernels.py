@@ -1,7 +1,5 @@
 """Finds an operator's CPU and meta kernels, and supplies replacements where torch has no suitable ones."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

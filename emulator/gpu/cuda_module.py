@@ -1,7 +1,5 @@
 """Adapts ``torch.cuda`` and ``torch.accelerator`` to mock GPUs by replacing their C++ bindings."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Callable, Sequence

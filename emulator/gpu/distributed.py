@@ -1,7 +1,5 @@
 """Makes ``torch.distributed`` create mock groups, under the names of the back ends that were asked for."""
 
-from __future__ import annotations
-
 import os
 import re
 import zlib

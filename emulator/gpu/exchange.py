@@ -4,8 +4,6 @@ A collective goes through the group's first process, which compares the calls of
 would hang NCCL or corrupt data. Here they raise an error that names both ranks and their source lines.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import queue

@@ -3,8 +3,6 @@
 The kernels are skipped at any size. Their results have the right shapes, memory and time.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec

@@ -4,8 +4,6 @@ A library's Python kernels are kept, because they call torch or Triton, which ar
 would call the real CUDA runtime, so they are replaced, like torch's own kernels.
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 from collections.abc import Callable

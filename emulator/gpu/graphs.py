@@ -1,7 +1,5 @@
 """CUDA graphs: a capture keeps its operations and their memory, and a replay carries them out."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """The asynchronous collectives of one process group, which wait for other ranks while the program goes on."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections import deque

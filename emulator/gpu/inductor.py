@@ -4,8 +4,6 @@ Inductor fuses the graph and plans its buffers as usual. Its calls of torch's op
 the Triton kernels that it generates are skipped.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Gives this process mock GPUs."""
 
-from __future__ import annotations
-
 import os
 from functools import partialmethod
 from typing import Any

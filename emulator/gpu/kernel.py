@@ -8,8 +8,6 @@ Most calls repeat one of the last layer or microbatch. So all that follows from 
 out once, and kept as a ``Plan``. Each call only does what depends on addresses, values, streams and settings.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

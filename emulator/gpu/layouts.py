@@ -1,7 +1,5 @@
 """What the mock needs to know about a tensor, apart from its address. Equal layouts share one object."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import msgspec

@@ -1,7 +1,5 @@
 """Provides legacy tensor types such as ``torch.cuda.FloatTensor``, which CPU builds define but reject."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Holds the state of one process's mock GPUs: their memory, their streams and the data races detected."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -1,7 +1,5 @@
 """``nvidia-smi`` and NVML for mock GPUs. Both learn the GPUs from one environment variable."""
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import os

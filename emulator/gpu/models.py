@@ -1,7 +1,5 @@
 """The GPUs that can be mocked, and the text that names them: ``h100:8``."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from itertools import takewhile

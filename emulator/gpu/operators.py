@@ -1,7 +1,5 @@
 """Registers a CUDA kernel for each operator of torch. A CUDA build's own kernels are replaced."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Labels each GPU allocation with its purpose, so that the summary can break down peak memory."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import cache, lru_cache

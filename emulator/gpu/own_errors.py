@@ -1,7 +1,5 @@
 """Tells the mock's own failures from the errors that a real GPU would raise too."""
 
-from __future__ import annotations
-
 import dis
 from pathlib import Path
 from types import TracebackType

@@ -1,7 +1,5 @@
 """The values of results whose computation was skipped: finite, valid as indices, and equal in all ranks."""
 
-from __future__ import annotations
-
 import math
 from functools import cache, lru_cache
 

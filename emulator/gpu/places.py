@@ -1,7 +1,5 @@
 """Finds the line of the user's program that is running."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -5,8 +5,6 @@ Unlike with NCCL, the host blocks in ``wait``, ``get_future`` and a synchronous 
 have called it.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Finds data races: unordered accesses of two streams to the same bytes, at least one of them a write."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeAlias

@@ -4,8 +4,6 @@ The types that an operator lacks on CUDA come from torch's operator database, th
 ``benchmarks/rehearsal/operator_database.py``. The other rules follow the checks in ATen's CUDA kernels.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterator

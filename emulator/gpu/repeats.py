@@ -4,8 +4,6 @@ A skipped operator leaves the same placeholders in every layer. So the small ope
 a router's softmax or the root in a norm, get the same bytes again and again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from ctypes import memmove, string_at
 from typing import Final

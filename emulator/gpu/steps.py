@@ -1,7 +1,5 @@
 """Observes the program's steps: their ends, their tokens, and which memory its optimizers own."""
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Without a seed, work runs as soon as it is queued. With a seed, it runs as late 
 that no event orders are interleaved at random.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """CPU versions of the operators of ``SyncBatchNorm``, which only CUDA has. Channels are dimension 1."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -9,8 +9,6 @@ its values, so that no result depends on whether a tensor is a view or has a blo
 gradients of a replica that trains are views, and those of one that catches up are not.
 """
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

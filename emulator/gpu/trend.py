@@ -1,7 +1,5 @@
 """Compares a program's steps, to tell whether a later one may need more memory."""
 
-from __future__ import annotations
-
 from collections import deque
 
 KEPT_STEPS = 3000

@@ -1,7 +1,5 @@
 """Triton kernels on mock GPUs: Triton's interpreter computes them on small tensors, else they are skipped."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from functools import partial

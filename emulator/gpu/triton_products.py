@@ -5,8 +5,6 @@ of each ``tl.dot`` are added up, and multiplied by the size of the grid. The ins
 of the grid, because that one does the average work even under a causal mask.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

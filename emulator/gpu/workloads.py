@@ -1,7 +1,5 @@
 """Converts torch operator calls to ``Work`` (FLOPs and bytes), from which their duration is predicted."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """Draws faults that meet at a moment which independent draws reach in under one history of a thousand."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, Final

@@ -4,8 +4,6 @@ A job is whole when its faults are over, and all replicas have then trained a st
 account, so no fault excuses what happens later.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs histories in the simulator's child processes, of which there is one with torch and one without."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

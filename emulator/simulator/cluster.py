@@ -1,7 +1,5 @@
 """The hosts of a simulation, and the processes of one submission of the job to its scheduler."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ from it. So whoever relaxes the judge changes the promise. Nothing here is impor
 timeouts must follow the table.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

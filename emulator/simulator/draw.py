@@ -1,7 +1,5 @@
 """Draws histories. Each uses only a few kinds of fault and a few settings, so that these meet each other."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from random import Random

@@ -1,14 +1,12 @@
 """Carries out faults on the virtual operating system, and charges each to its row of ``costs.py``."""
 
-from __future__ import annotations
-
 import errno
 import math
 import signal
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from faultinject import kind_of
 from faultinject.live.injector import DEVICE_ERRORS
@@ -33,10 +31,9 @@ REBOOT_S: Final = 8.0
 REPAIR_S: Final = 120.0  # until a lost node returns, if a spare can take its place
 EVICTION_S: Final = 10.0  # until a silent launcher is replaced
 ORDER_S: Final = 10.0  # until a command has reached the job
-T = TypeVar("T")
 
 
-def _for_a_while(present: list[T], fault: T, seconds: float) -> None:
+def _for_a_while[T](present: list[T], fault: T, seconds: float) -> None:
     present.append(fault)
     kernel.after(seconds, lambda: present.remove(fault))
 

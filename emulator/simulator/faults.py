@@ -1,7 +1,5 @@
 """Enters a launch's faults in the job's account, with what they mean for the processes that they have hit."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Describes a *history*, which is a job with its launches and their faults, and its outcome."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final, Literal
 
 import msgspec

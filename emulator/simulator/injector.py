@@ -1,7 +1,5 @@
 """Decides when each fault of a launch is injected. ``effects.py`` carries it out."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

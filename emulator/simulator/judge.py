@@ -1,7 +1,5 @@
 """Judges what a user sees of a job: restarts, stalls, saves, tracebacks, its status and last lines."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

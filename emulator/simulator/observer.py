@@ -1,7 +1,5 @@
 """Follows one job by what its scripts hold and what its disk shows, and not by the runtime's journals."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

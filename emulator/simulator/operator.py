@@ -1,7 +1,5 @@
 """Gives the commands of a job's operator, during a launch and between two, and judges their answers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

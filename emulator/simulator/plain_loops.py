@@ -1,7 +1,5 @@
 """Computes the weights that each script must reach, from nothing but the samples of its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Plants a bug in a module that is already imported, so that a bug needs no simulator process of its own."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

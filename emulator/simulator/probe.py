@@ -1,7 +1,5 @@
 """Connects a simulated script to the judge, to which it reports, and to the faults that it meets."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, Final

@@ -3,8 +3,6 @@
 A queue pair sends no reset. Its peer learns of a death or a cut only when the retries of a packet run out.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from dataclasses import dataclass, field

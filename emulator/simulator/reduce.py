@@ -1,18 +1,15 @@
 """Makes a failing history smaller while it keeps failing in the same way, and stores it."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
 from .history import History, Launch, Outcome, dumps
 
 TRIES: Final = 80
-T = TypeVar("T")
 
 
 def reduced(history: History, run: Callable[[History], Outcome], tries: int = TRIES) -> History:
@@ -51,7 +48,7 @@ def write_failure(folder: Path, drawn: History, small: History, outcome: Outcome
     return f"fthsdp fuzz --replay {shlex.quote(str(folder / 'case.json'))}"
 
 
-def _without_each(items: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
+def _without_each[T](items: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
     return (items[:index] + items[index + 1 :] for index in reversed(range(len(items))))
 
 

@@ -1,7 +1,5 @@
 """Plays a history, as a user and a cluster's scheduler would. It is a virtual process too, so it can wait."""
 
-from __future__ import annotations
-
 import signal
 from typing import Final
 

@@ -4,8 +4,6 @@ Each history runs in a fork, so it depends on no earlier one. The server itself 
 which does the lazy imports and fills the caches that each fork would otherwise fill again.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import os

@@ -1,7 +1,5 @@
 """Reads the heads that a job's store writes to its disk, which say what was committed and rolled back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final

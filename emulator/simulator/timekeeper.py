@@ -1,7 +1,5 @@
 """Judges time by the job's commits: stalls, catch-up convergence, and the goodput that it reports."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from itertools import groupby

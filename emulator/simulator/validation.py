@@ -1,7 +1,5 @@
 """Reads a history that a person may have edited, and refuses what the simulator would misjudge."""
 
-from __future__ import annotations
-
 import msgspec
 
 from faultinject import JobShape, ScheduleError, kind_of

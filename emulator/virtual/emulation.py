@@ -4,8 +4,6 @@ Equal settings and faults give equal traces: time is virtual, every draw is by s
 depends on the order in which ranks of one instant happen to run.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 This file must not import the protocol: a mutant's worker must change the protocol before importing it.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -9,8 +9,6 @@ With --mock-gpu it is a dry run, here of 8,192 ranks on four hosts without GPUs:
         --spares 0 --random-faults 2 --folder /shared/run -- /shared/train.py
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -4,8 +4,6 @@ The first rank of a replica's life that applies or drops a round sets the verdic
 then does the opposite is a violation, even if it is the rank that set the verdict.
 """
 
-from __future__ import annotations
-
 from .entries import Entry
 from .invariant import Invariant
 from .lives import Life

@@ -14,8 +14,6 @@ invariant allows that. Its exact rules are:
 - At the end, all ranks of a life that the run reports as healthy follow the same sequence of states.
 """
 
-from __future__ import annotations
-
 from .entries import Entry
 from .invariant import Invariant
 from .lives import MAX_SPREAD, Life, State

@@ -1,7 +1,5 @@
 """Keeps the parameter names that the ranks of an audited job log, for use in messages about violations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from .entries import Entry

@@ -19,8 +19,6 @@ most the stall time that the run's settings allow.
   fault.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import deque
 

@@ -1,7 +1,5 @@
 """Rebuilds the chain of commits from the heads in the log, and remembers the states that were ever on it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from .entries import Member

@@ -4,8 +4,6 @@ It applies only to jobs with ``batch: constant``, and counts the samples in each
 that the devices follow the plans.
 """
 
-from __future__ import annotations
-
 from .entries import Entry
 from .invariant import Invariant
 from .world import HeadView

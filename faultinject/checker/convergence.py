@@ -9,8 +9,6 @@ ends before the bound has passed, gets no verdict.
 Equal states do not show that a replica can train, so its *recovery* counts only when it is part of a commit.
 """
 
-from __future__ import annotations
-
 from .entries import Entry, Member
 from .faults import touched
 from .invariant import Invariant

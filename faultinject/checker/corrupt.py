@@ -8,8 +8,6 @@ a corruption, a rank may load a state for which no peer has logged a digest yet.
 is not used as a reference until its state has been compared.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from .entries import Member

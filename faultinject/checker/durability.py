@@ -17,8 +17,6 @@ real job need not show a partition. There it ignores one that was silent for ``r
 - If a crash causes no rollback, the next commit must extend the whole chain.
 """
 
-from __future__ import annotations
-
 from .chain import Link
 from .entries import Entry
 from .invariant import Invariant

@@ -5,8 +5,6 @@ one of them means, and turns an entry into a typed view for messages and for val
 is ``[kind, t, ...fields]`` with ``t`` in seconds. Source: the event log's schema, version 1.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -7,8 +7,6 @@ installed states and checkpoint shards. If states are 64-bit hashes (fidelity ``
 state that differs because of an injected fault is only counted (``corrupt.py``).
 """
 
-from __future__ import annotations
-
 from . import fingerprint
 from .entries import Entry
 from .invariant import Invariant

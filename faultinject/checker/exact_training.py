@@ -4,8 +4,6 @@ The simulator's driver script and the placeholder ranks of a dry run train it. A
 changes the weights entirely and for good, so comparing them with a plain loop's needs no tolerance.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

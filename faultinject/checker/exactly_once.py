@@ -19,8 +19,6 @@ Judged by what the devices computed, not by what the ledger claims:
   With a constant batch the rank may add to them. The kept and added ranges together must match the plan.
 """
 
-from __future__ import annotations
-
 import math
 
 from .chain import CHAIN_WINDOW

@@ -7,8 +7,6 @@ the life that it hit, and a loss of the store's content ends when the store begi
 instantaneous.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple

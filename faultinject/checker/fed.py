@@ -4,8 +4,6 @@ Ranks with the same data-parallel index, as in tensor or pipeline parallelism, m
 Those of different indices must cover their replica's ranges, each sample once.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

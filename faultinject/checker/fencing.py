@@ -7,8 +7,6 @@ then exits, is not restarted, and logs nothing more. A round that was planned be
 may still commit with the old life's gradients in its sum, because they belong to that plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from .entries import Entry, Member

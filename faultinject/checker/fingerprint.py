@@ -4,8 +4,6 @@ A shard is one 64-bit number and so is a bucket of gradients; sums are exact, so
 invariant is checked bit for bit. All arithmetic is modulo 2**64. Source: the event log's schema.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

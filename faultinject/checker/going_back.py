@@ -7,8 +7,6 @@ It is judged from the ``listed`` entries, in logs of jobs that wait for unreadab
 - A rollback records the step that the job had reached before it.
 """
 
-from __future__ import annotations
-
 from .entries import Entry
 from .invariant import Invariant
 from .world import HeadView, World

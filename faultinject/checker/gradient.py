@@ -14,8 +14,6 @@ protocol cannot detect it, and still sums it correctly. A rank with a corrupt st
 used as a reference, and its update must follow from its own state.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import repeat

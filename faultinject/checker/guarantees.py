@@ -1,7 +1,5 @@
 """Sums the invariants up as the three guarantees that reports lead with, and says what each rests on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial

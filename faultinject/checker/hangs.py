@@ -6,8 +6,6 @@ clock restarts at each fault and each heal, because the bound is for one disturb
 the job cannot act, for lack of healthy replicas or of its store.
 """
 
-from __future__ import annotations
-
 from .entries import Member
 from .world import World
 

@@ -1,7 +1,5 @@
 """The base class of the invariants' checks, which counts checks and keeps the first violations."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import ClassVar
 

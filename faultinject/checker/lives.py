@@ -5,8 +5,6 @@ travels down the replica's tree, but may never leave the sequence. So a life sto
 index in it. States that all ranks have passed are dropped, so memory does not grow with the number of steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -5,8 +5,6 @@ restored from a backup loses the plans and outcomes of rounds. Only the absence 
 An entry that is wrong, or is missing before a later one of its journal, remains a violation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import groupby
 

@@ -1,7 +1,5 @@
 """Extracts from a log the few lines that a person needs to understand a violation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from .entries import Entry

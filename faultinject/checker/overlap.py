@@ -4,8 +4,6 @@ Data may contain duplicates. They fall into any shard with equal chance, so the 
 how many to expect between shards. Only far more repeats than predicted prove an overlap.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from .entries import Entry

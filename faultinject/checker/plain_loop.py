@@ -13,8 +13,6 @@ reads the logged gradients only to explain a difference, which counts against th
 Only the first difference at a position is reported, since all of its later states follow from that one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ Under a launcher, timeouts allow for a long first step until a replica has timed
 planned before then may add its duration to the bound, up to ``untimed_s``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from .entries import Entry, Member

@@ -1,7 +1,5 @@
 """Formats log entries as lines for people to read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
@@ -15,7 +13,7 @@ def describe(entry: Entry) -> str:
     try:
         kind, t = entry[0], entry[1]
         return f"t={t:.6f} {_TEXTS.get(kind, _other)(entry)}"
-    except (TypeError, ValueError, IndexError, KeyError):
+    except TypeError, ValueError, IndexError, KeyError:
         return str(entry)[:200]
 
 

@@ -4,8 +4,6 @@ A log is a row of blocks: four bytes, little endian, length of the payload; then
 zlib-compressed msgpack array of up to 65,536 entries. At any time one block is in memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import zlib

@@ -11,8 +11,6 @@ period, since normal use varies and a leak stays.
   ``..._bytes`` are exempt from this rule.
 """
 
-from __future__ import annotations
-
 import math
 
 from .entries import Entry, Member

@@ -1,7 +1,5 @@
 """Keeps the plan, outcome and gradient sums of each recent round, while entries about it may still come."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

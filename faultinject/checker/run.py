@@ -4,8 +4,6 @@ An invariant that was never checked, though the run should have exercised it, ha
 that saw nothing has shown nothing. What a run should have exercised is read off the log itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -200,7 +198,7 @@ class Checker:
             if len(entry) != arity:
                 typed(entry, self.entries)
             route(entry)
-        except (TypeError, IndexError, KeyError, AttributeError, ValueError):
+        except TypeError, IndexError, KeyError, AttributeError, ValueError:
             typed(entry, self.entries)  # says what is wrong with it, if anything is
             self._in_range(entry)
             raise

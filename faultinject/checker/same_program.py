@@ -5,8 +5,6 @@ with its incarnation when it registers. Such replicas may train with each other,
 again with an edited script.
 """
 
-from __future__ import annotations
-
 from .entries import Entry, Member
 from .invariant import Invariant
 from .world import HeadView, World

@@ -17,8 +17,6 @@ its record in the store.
   replicas train, and no fault affects the life or the store.
 """
 
-from __future__ import annotations
-
 import math
 
 from .entries import Entry, Member

@@ -11,8 +11,6 @@
   normally holds the last state. One that is already exiting may miss the request, and keep that state.
 """
 
-from __future__ import annotations
-
 import math
 
 from .entries import Entry

@@ -8,8 +8,6 @@ Once the head has listed that step or a later one, invariant 15 takes over, beca
 ``on_unreadable`` may then give the checkpoint up.
 """
 
-from __future__ import annotations
-
 from .entries import Entry, Sealed, typed
 from .invariant import Invariant
 from .world import HeadView, World

@@ -5,8 +5,6 @@ A ``head`` entry updates the model after the invariants have seen the entry, so 
 the earlier state. Every other entry updates the model first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import Any
 

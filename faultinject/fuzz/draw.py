@@ -4,8 +4,6 @@ Each case draws from only a subset of the kinds (swarm testing). So some cases h
 and none of another, which a uniform mixture would not give.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import Any, get_args

@@ -1,8 +1,6 @@
 """Version numbers of the fuzzer's file formats. The first release wrote none
 (``ftruntime/system/formats.py``)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 CASE: Final = 1  # case.json and drawn.json of a failure

@@ -1,8 +1,6 @@
 """Draws fuzzing cases in which GPUs stay broken, and other faults occur while replicas run on fewer GPUs or
 return to full size."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

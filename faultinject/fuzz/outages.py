@@ -4,8 +4,6 @@ The outage outlasts the *bound on progress*, the time within which a job that ca
 an outage exposes a job that waits for its end although it could train.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

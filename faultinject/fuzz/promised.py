@@ -4,8 +4,6 @@ This accepts more than ``budget.fits_budget``, which keeps ``min_replicas`` repl
 Here all replicas may be out for a while. The job must resume when they return, if necessary from its start.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from itertools import combinations

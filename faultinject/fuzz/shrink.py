@@ -1,7 +1,5 @@
 """Shrinks a failing case to fewer faults, shorter faults and a smaller job that still fail the same way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds what failed hosts and an emptied store may have taken from a job's logs (``checker/lost.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

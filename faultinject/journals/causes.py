@@ -15,8 +15,6 @@ The checker relies on no other order between processes. A cause that is missing 
 reports such an entry wherever it lies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Final

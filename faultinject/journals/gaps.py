@@ -3,8 +3,6 @@
 A killed process may leave a truncated journal, or none. A process that exited normally leaves a complete one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import NamedTuple

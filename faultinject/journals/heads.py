@@ -1,7 +1,5 @@
 """Rebuilds the history of a real job's head (design 3.2) from its store, as entries of the event log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import itemgetter

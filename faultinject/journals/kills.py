@@ -1,8 +1,6 @@
 """Adds a fault entry to a real job's event log for each process that hung or was killed from outside, unless
 the user has recorded that fault in faults.jsonl."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import re

@@ -9,8 +9,6 @@
 Only times change. Each process's entries keep their content and their order, and so does the store's log.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

@@ -8,8 +8,6 @@ In a correct run, the assigned time is never later than the true time. So if an 
 event that it must precede, no offset between the clocks can explain that, and the run is wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Builds one time axis for a job that was continued after a reboot, which resets the monotonic clock."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Refuses a job whose logs lack a part for good, before any of them is read."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -6,8 +6,6 @@ such as ``["fault", 81234.5, {"kind": "pause", "rank": [1, 0]}]``. The times in 
 launcher's monotonic clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 SQLite keeps up to 32 MiB in memory. The rest goes to a file in ``TMPDIR`` or /var/tmp, which has no name.
 """
 
-from __future__ import annotations
-
 import itertools
 import sqlite3
 import weakref

@@ -1,7 +1,5 @@
 """Finds the hard situations that a real job has met (``faultinject/_situations.py``) in the job's folder."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks the event logs of a real job, and says what was and what was not tested."""
 
-from __future__ import annotations
-
 import gc
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """The base class of faults, and types that several kinds share."""
 
-from __future__ import annotations
-
 import enum
 from typing import ClassVar, Literal, TypeAlias
 

@@ -1,7 +1,5 @@
 """GPU faults: errors, exhausted memory, stragglers and silent data corruption."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from ..shape import Host, Rank

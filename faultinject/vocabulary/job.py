@@ -4,8 +4,6 @@ They involve a scheduler, real files or the training script, which the emulator 
 ``fthsdp crashtest`` injects all of them, and ``fthsdp run`` some.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from ..shape import Rank

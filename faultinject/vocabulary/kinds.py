@@ -1,7 +1,5 @@
 """All kinds of faults, by name."""
 
-from __future__ import annotations
-
 from typing import TypeAlias, get_args
 
 from . import devices as d

@@ -5,8 +5,6 @@ is kept. What a fault can do to the runtime is therefore to delay messages, to b
 let messages of different links overtake each other.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from ..shape import Host, Rack, Rank

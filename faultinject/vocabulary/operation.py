@@ -1,7 +1,5 @@
 """Launcher faults and operator actions."""
 
-from __future__ import annotations
-
 from .base import Fault, Trait
 
 

@@ -1,7 +1,5 @@
 """Faults of processes: they end, stand still, hang, come back as zombies, or have a wrong clock."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from ..shape import Host, Rack, Rank

@@ -1,7 +1,5 @@
 """Faults of the consensus store: latency, outages, lost data and lost answers."""
 
-from __future__ import annotations
-
 from .base import Fault, Trait
 
 

@@ -1,7 +1,5 @@
 """Faults of data on its way or at rest: chunks of FTAR, ranges of a fetch, checkpoints, samples."""
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from ..shape import Host, Rank

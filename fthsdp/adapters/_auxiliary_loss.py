@@ -4,8 +4,6 @@ A replica cannot read the others' streams. So it takes its microbatch's count as
 while all microbatches have the same.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Sums transformers' ``total_flos`` and TRL's ``num_tokens`` over all replicas and restarts of a job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final

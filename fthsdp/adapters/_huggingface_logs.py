@@ -1,7 +1,5 @@
 """Passes the logging of a transformers Trainer from one replica to the next without a gap."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ The rank that logs appends each entry to a file of its own, ``_logs/JOB/PROCESS.
 history is the union of these files. If a step is logged again after a rollback, the later entry counts.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import secrets
@@ -112,7 +110,7 @@ class LogHistory:
     def _take(self, line: bytes, path: Path) -> None:
         try:
             content = dict(json.loads(line))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             if line.endswith(b"\n") and line.strip():  # or it is being written, or a kill has cut it short
                 self._warn(f"{path} has a damaged line")
             return

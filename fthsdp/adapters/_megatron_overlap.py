@@ -4,8 +4,6 @@
 embeddings that stages share. They are submitted last. If it changes any other, the round is withdrawn (!).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager

@@ -4,8 +4,6 @@ TensorBoard reads a run's files in the order of their names, and drops points wh
 turn gets a new file, whose name comes after all others, whatever the clock of its host says.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

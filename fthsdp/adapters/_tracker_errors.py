@@ -1,7 +1,5 @@
 """Postpones a tracker's error from within an update, where it would cost all unsaved steps."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ Only one replica evaluates a step, so the best metric and the counters of early 
 job's state. They are in one small file for each evaluation, ``evaluations/JOB/STEP.json`` under the output.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json
@@ -107,7 +105,7 @@ def _lock(file: IO[str]) -> str:
     while time.monotonic() < deadline_s:
         try:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # unlike flock, no forked worker inherits it
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             time.sleep(POLL_S)
         except OSError as error:
             return f"{file.name} cannot be locked ({error.strerror}); put output_dir on storage with locks"

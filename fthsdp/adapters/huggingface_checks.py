@@ -1,7 +1,5 @@
 """Rejects transformers versions, Trainer subclasses and arguments that cannot work with fthsdp."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

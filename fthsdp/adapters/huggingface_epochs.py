@@ -5,8 +5,6 @@ with the epoch's first samples, or drops it. The epoch's last step may then have
 fthsdp needs the same number of sample indices (*places*) in every step, so it pads that step with empty ones.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import os

@@ -15,8 +15,6 @@ true number each replica reads the whole step's batch. With a stream only a sing
 treat the loss as in the second row (``SteadyCount``).
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext

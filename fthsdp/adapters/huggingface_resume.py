@@ -4,8 +4,6 @@ The ``trainer_state.json`` of each ``checkpoint-N`` names the job that wrote it.
 continue it bitwise identically. If they are gone, a new job begins with the files in ``checkpoint-N``.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable
@@ -154,5 +152,5 @@ def _complete(given: Any, output_dir: Path) -> Path | None:
 def _state_in(checkpoint: Path) -> dict[str, Any]:
     try:
         return dict(json.loads((checkpoint / STATE).read_bytes()))
-    except (FileNotFoundError, NotADirectoryError, ValueError):
+    except FileNotFoundError, NotADirectoryError, ValueError:
         return {}

@@ -1,7 +1,5 @@
 """Refuses the settings of Megatron-Core that cannot work in a fault-tolerant job."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

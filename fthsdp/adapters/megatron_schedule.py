@@ -1,7 +1,5 @@
 """Runs Megatron-Core's forward and backward schedule on the microbatches of one attempt at a step."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Combines the arguments that an adapter gives a job with those that its user adds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

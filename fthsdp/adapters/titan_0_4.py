@@ -1,7 +1,5 @@
 """Adapts the trainer of torchtitan 0.4, whose engine runs the forward and backward passes."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Holds what the adapters for all releases of torchtitan do alike."""
 
-from __future__ import annotations
-
 import math
 import os
 from datetime import timedelta

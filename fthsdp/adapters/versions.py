@@ -4,8 +4,6 @@ A release that has these names works; otherwise the error names one it lacks. On
 by its number, because each of its releases has needed another adapter.
 """
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """What the commands that emulate jobs have in common on the command line."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """``fthsdp check``: checks the event logs of a real job against the invariants."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``fthsdp checkpoints``: lists the checkpoints of a run, and verifies them."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """``fthsdp conformance``: compares conformance test reports."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

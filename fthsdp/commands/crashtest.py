@@ -1,7 +1,5 @@
 """The command line of ``fthsdp crashtest``."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any, Final

@@ -1,8 +1,6 @@
 """``fthsdp doctor``: starts the two processes (*members*) that run the checks, limits the time of each check,
 and prints and saves the findings."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

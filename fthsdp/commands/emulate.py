@@ -1,13 +1,11 @@
 """``fthsdp emulate``: options and output."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
+from typing import Any, NamedTuple, get_args, get_type_hints
 
 import click
 
@@ -16,8 +14,6 @@ from emulator.virtual.config.settings_file import make_settings
 from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Option(NamedTuple):
@@ -96,7 +92,7 @@ MANY = ("corpus", "locales")
 _FLAGS = {"locales": ("--locale",), "ranks_per_replica": ("--ranks-per-replica", "--ranks")}
 
 
-def _options(function: F) -> F:
+def _options[F: Callable[..., Any]](function: F) -> F:
     for option in reversed(JOB + DETAILS):
         default = option.default or str(getattr(_DEFAULTS, option.name))
         many = option.name in MANY

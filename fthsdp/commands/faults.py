@@ -1,7 +1,5 @@
 """``fthsdp faults``: fault kinds, fault points, and schedules drawn from a failure model."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``fthsdp fuzz``: options and output."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys
@@ -135,7 +133,7 @@ def _is_campaign(out: Path) -> bool:
     try:
         content = read_bounded(out / REPORT)
         keys = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).keys()
-    except (OSError, ValueError, msgspec.DecodeError, RecursionError):
+    except OSError, ValueError, msgspec.DecodeError, RecursionError:
         return False
     return content == UNFINISHED or {"seed", "schedules", "faults_by_kind"} <= keys
 

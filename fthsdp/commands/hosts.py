@@ -1,7 +1,5 @@
 """``fthsdp launch`` and ``fthsdp node``: the runtime's commands, with an added option to use mock GPUs."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """``fthsdp replay``: runs an emulation again and compares the traces."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import tempfile

@@ -1,7 +1,5 @@
 """``fthsdp status``: the status of a real job, once or live, also after it has ended or died."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """``fthsdp sweep``: options and output."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

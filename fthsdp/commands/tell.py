@@ -1,7 +1,5 @@
 """``fthsdp tell``: sends an operator's command, such as save or stop, to a job (docs/operate.md)."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import sys

@@ -1,7 +1,5 @@
 """``fthsdp validate``: options and output."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -7,8 +7,6 @@ torchrun assigns each worker its rank. Worker 0 has the hub of the job, gathers 
 ``fthsdp emulate`` does; every machine needs the same release and the same file of settings.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile
@@ -114,7 +112,7 @@ def main() -> None:
     except click.ClickException as error:
         click.echo(f"emulator.worker: {one_line(error.format_message())}", err=True)
         sys.exit(BAD_INPUT)
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         click.echo("interrupted", err=True)
         sys.exit(INTERRUPTED)
 

@@ -1,7 +1,5 @@
 """Defines the data types of ``fthsdp doctor``: its settings, its check results and its report file."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Checks what a job needs of one host: libraries, GPU, compiler, limits, NICs and transport."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import platform

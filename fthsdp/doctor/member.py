@@ -4,8 +4,6 @@ The first argument is a ``Request`` as JSON, and the second is a file descriptor
 findings and the other member's to that descriptor, as lines of JSON.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

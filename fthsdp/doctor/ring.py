@@ -1,7 +1,5 @@
 """Checks a two-process all-reduce: exact results under load, speed, and survival when one process dies."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Checks the TCP link over which a restarted replica fetches its state, and the checkpoint storage."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

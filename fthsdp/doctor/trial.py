@@ -1,7 +1,5 @@
 """Runs a small FSDP job on this host with a kill and a hang, and compares it with a run without faults."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -4,8 +4,6 @@ A step count of 0 selects the run with faults. Replica 1 is killed, hangs after 
 the job after its second restart.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Checks that FTAR's kernel holds up neither the GPU nor the rank's heartbeats (ftar/README.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

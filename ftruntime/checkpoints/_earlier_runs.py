@@ -13,8 +13,6 @@ checkpoints. The launcher deletes those of earlier runs, by the first row that a
     any other checkpoint                                            once ``checkpoints_kept`` newer exist
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from operator import attrgetter

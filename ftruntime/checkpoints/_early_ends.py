@@ -7,8 +7,6 @@ for ever one from which other training has begun (README.md).
 All functions raise OSError, BadCheckpoint and ConfigError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from itertools import groupby

@@ -7,8 +7,6 @@
 All functions raise OSError.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -3,8 +3,6 @@
 All functions raise OSError, BadCheckpoint and ConfigError.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Final

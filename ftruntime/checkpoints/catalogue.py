@@ -22,8 +22,6 @@ checkpoint appear whole or not at all. A draft on a file system is published in 
 renamed, as on a mounted bucket.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fnmatch
@@ -37,7 +35,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import xxhash
@@ -87,7 +85,6 @@ _OWN_FILE = re.compile(
 _FORK = re.compile(r"rollback-(\d+)-to-(\d+)")
 _NOT_ENTERED = re.compile(r"step-\d+-|initial($|\.)|starts$")
 _CHECKSUM_KEY = b',"checksum":"'
-T = TypeVar("T")
 
 
 class BadCheckpoint(ValueError):
@@ -225,7 +222,7 @@ def flush(folder: Path) -> None:
         os.close(descriptor)
 
 
-def write_stream(path: Path, produce: Callable[[Write], T]) -> T:
+def write_stream[T](path: Path, produce: Callable[[Write], T]) -> T:
     """Create the file ``path``, and call ``produce`` with a function that writes to it. Return the result of
     ``produce`` once the file is durable. A retried upload calls ``produce`` again. Raises OSError."""
     if (remote := as_object(path)) is not None:
@@ -377,7 +374,7 @@ def files_of(path: Path) -> Path:
     """Return the folder that holds the files of the checkpoint at ``path``. Raises OSError, BadCheckpoint."""
     try:
         content = (path / POINTER).read_bytes()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return path
     if not (content or holds(path, RECORDED)):  # ``create_once`` has only reserved the name
         return path

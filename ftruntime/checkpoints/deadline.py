@@ -1,20 +1,17 @@
 """Puts a time limit on a call to the storage, which can block for ever on a dead mount or server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Final, TypeVar
+from typing import Final
 
 from ftruntime.system.threads import RankThread
 
 CALL_S: Final = 30.0  # for one request, with all retries of its client
 SLOWEST_BPS: Final = 1e6  # a request may take longer by the time that its bytes need at this rate
 JOIN_S: Final = 5.0  # for what a replica reads before it joins a running job, and can do without
-T = TypeVar("T")
 
 
-def within(seconds: float, act: Callable[[], T]) -> T:
+def within[T](seconds: float, act: Callable[[], T]) -> T:
     """Return the result of ``act()``, or raise TimeoutError after ``seconds``.
 
     A call to the storage cannot be interrupted. So ``act`` runs in a thread of its own, and may still take
@@ -36,6 +33,6 @@ def within(seconds: float, act: Callable[[], T]) -> T:
     return outcome.result()
 
 
-def request(act: Callable[[], T], size_bytes: int = 0) -> T:
+def request[T](act: Callable[[], T], size_bytes: int = 0) -> T:
     """Run ``act``, which moves ``size_bytes``, within the time limit of one request."""
     return within(CALL_S + size_bytes / SLOWEST_BPS, act)

@@ -7,8 +7,6 @@
 All functions raise OSError and ConfigError.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

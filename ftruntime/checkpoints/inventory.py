@@ -3,8 +3,6 @@
 ``folder`` is the launcher's folder of a run, and ``place`` is the folder or prefix that holds checkpoints.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
@@ -234,7 +232,7 @@ def _entry(path: Path) -> Entry | None:
         sizes = {name: size for name, size in sizes_in(folder).items() if name != WITHDRAWN}
         dated = [name for name in (RECORDED, NUMBER) if name in sizes] or list(sizes)  # written last
         written = (folder / dated[0]).stat().st_mtime if dated else 0.0
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     if not sizes and not (path / RECORDED).exists():
         return None

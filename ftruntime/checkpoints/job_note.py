@@ -1,11 +1,9 @@
 """The records by which stored jobs are told apart. ``jobs.py`` reads and writes them."""
 
-from __future__ import annotations
-
 import enum
 import time
 from collections.abc import Iterable, Mapping
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -30,10 +28,9 @@ DAY_S: Final = 86_400
 MOST_EARLIER: Final = (
     64  # stages or attempts of one job; a date in its arguments makes a stage of each requeue
 )
-T = TypeVar("T")
 
 
-def latest(history: Iterable[T]) -> tuple[T, ...]:
+def latest[T](history: Iterable[T]) -> tuple[T, ...]:
     """Return what a note keeps of the stages or attempts that a job has had."""
     return tuple(history)[-MOST_EARLIER:]
 

@@ -1,9 +1,7 @@
 """Writes and reads *notes*: small JSON files that hold one value, a format version and a checksum."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -13,7 +11,6 @@ from ftruntime.system.formats import refusal_of_json
 from .catalogue import checked, create_once, durable, with_checksum
 
 FORMAT: Final = 2  # 1 has no checksum
-T = TypeVar("T")
 
 
 class _Note(msgspec.Struct):
@@ -30,11 +27,11 @@ def create_note(file: Path, value: object) -> None:
     create_once(file, with_checksum({"format": FORMAT, "value": value}))
 
 
-def read_note(file: Path, kind: type[T], format: int = FORMAT) -> T | None:
+def read_note[T](file: Path, kind: type[T], format: int = FORMAT) -> T | None:
     """Return the value in ``file``, or None if there is no such file. Raises OSError and ConfigError."""
     try:
         content = file.read_bytes().decode("utf-8-sig", "replace").encode()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     if why := refusal_of_json(content, format):
         raise ConfigError(f"{file}: {why}")

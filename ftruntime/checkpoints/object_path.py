@@ -5,8 +5,6 @@ so that an outage is handled as a failing disk is. Credentials and endpoints com
 settings, such as the AWS_ variables. Every request has a deadline, and none concerns the bucket itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fnmatch
@@ -97,7 +95,7 @@ class ObjectPath:
                 client, _ = fsspec.url_to_fs(key[0], skip_instance_cache=True, use_listings_cache=False)
                 _clients[key] = client
             return act(client)
-        except (FileNotFoundError, FileExistsError):
+        except FileNotFoundError, FileExistsError:
             raise
         except Exception as error:
             _clients.pop(key, None)

@@ -6,8 +6,6 @@ A script with several Trainers has a *phase* for each, and each phase has runs o
     checkpoints/ROOT/phase-end.json        the end of this run's phase, once a replica has gone on to the next
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -3,8 +3,6 @@
 The counts are for a rank of a large replica. They leave out the few dozen requests that only a leader makes.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

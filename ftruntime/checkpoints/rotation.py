@@ -1,8 +1,6 @@
 """Seals checkpoints, which marks them as valid (``catalogue.py``), notes the rollbacks that cut them off, and
 deletes the job's obsolete ones and nothing else."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import re

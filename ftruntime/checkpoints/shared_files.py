@@ -4,8 +4,6 @@ The file is a hard link, or in an object store a copy that the server makes. So 
 and may be copied or deleted without regard for the others.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Keeps a loop running while a disk stalls, as a network mount can."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

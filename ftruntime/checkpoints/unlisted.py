@@ -6,8 +6,6 @@ Release 0.4 did not seal those, and left two kinds of note instead, which are st
     checkpoints/ROOT/rollback.json           the job's latest rollback
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 from pathlib import Path
@@ -40,7 +38,7 @@ def written_after(folder: Path, step: Step) -> tuple[Written, ...]:
     """Return the valid checkpoints beyond ``step`` of the run in ``folder``. Raises OSError, ConfigError."""
     try:
         paths = sorted(folder.iterdir(), key=str)  # ``glob`` would hide an outage
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ()
     found = [Written(note.checkpoint) for note in unlisted_in(folder) if note.checkpoint.step > step]
     for path in paths:

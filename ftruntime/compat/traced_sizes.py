@@ -1,7 +1,5 @@
 """Gives a number for a size that ``torch.compile`` keeps symbolic."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from torch import SymInt

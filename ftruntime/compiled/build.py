@@ -4,8 +4,6 @@ FOLDER``. ``compiled/finder.py`` loads the result.
 Needs the extra ``compiled``, a C compiler and the headers of this Python.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import shutil

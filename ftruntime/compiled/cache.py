@@ -6,8 +6,6 @@ digest of its sources and the Python ABI, so a stale one is never loaded. Whatev
 Python core in use, which gives the same results.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import importlib.util
@@ -92,7 +90,7 @@ def start_build(folder: Path, opt_level: str = "3") -> subprocess.Popen[bytes] |
                     command, cwd=finder.ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
                     pass_fds=[lock.fileno()], start_new_session=True,
                 )  # fmt: skip
-    except (OSError, BuildError):
+    except OSError, BuildError:
         return None
 
 
@@ -101,7 +99,7 @@ def _activate(folder: Path) -> bool:
         require_private(folder.parent)
         if (folder / finder.STAMP).read_text(encoding="ascii") != finder.fingerprint():
             return False
-    except (OSError, BuildError):
+    except OSError, BuildError:
         return False
     with contextlib.suppress(OSError):  # the cache of a container image may be read-only
         os.utime(folder)

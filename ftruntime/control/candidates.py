@@ -13,8 +13,6 @@ The state may have caused the error, as after one corrupt gradient, and every re
 A rank applies this after an exception, and the launcher after an exit status, which the rank cannot see.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cancels an operator's stop order from an earlier launch, so that the job can continue (docs/operate.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,8 +1,6 @@
 """Writes an operator's command into a job's head: through the store's server or, if that is not running,
 directly into the store's files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final

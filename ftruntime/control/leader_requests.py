@@ -1,8 +1,6 @@
 """Sends an operator's request directly to the leaders of a running job, and not through the store's head.
 This is for requests that concern only one replica, and for a store that has lost the head."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Implements the ``fthsdp tell`` commands that change the head: validates, writes and reports each one."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Refuses to start a job that is running already, or whose store rejects its token or name."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -1,8 +1,6 @@
 """Stores the rules by which a replica may continue on fewer GPUs. The ``Trainer`` writes them to a file, and
 the launcher reads them (docs/cluster.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final

@@ -1,8 +1,6 @@
 """Remembers how far the data was trained after each step, so that ``fthsdp tell skip`` can do without the
 ranks' logs of samples. Those lie on the nodes' own disks if the job has no shared folder."""
 
-from __future__ import annotations
-
 import operator
 from pathlib import Path
 from typing import Final

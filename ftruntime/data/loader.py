@@ -4,8 +4,6 @@ Prefetching never advances the position (design 3.6). Only the plan determines w
 mispredicted samples are discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from concurrent.futures import Executor, Future
 from itertools import islice

@@ -3,8 +3,6 @@
 Stored ledgers are read through these functions: if their results change, resumed jobs repeat samples.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 

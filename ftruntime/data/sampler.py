@@ -1,7 +1,5 @@
 """Derives the next samples from the ledger (design 3.6)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from ftruntime.protocol.batch import deal

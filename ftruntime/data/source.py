@@ -1,7 +1,5 @@
 """The interface between the ledger and a corpus (design 2 and 3.6)."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from typing import Protocol, TypeAlias

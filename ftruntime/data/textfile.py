@@ -1,7 +1,5 @@
 """A corpus made of the user's text files."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Sequence
 from functools import lru_cache

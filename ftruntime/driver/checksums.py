@@ -1,7 +1,5 @@
 """Checksums of states and gradients, and the check for infinities and NaNs (design 3.10, 3.11)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Final

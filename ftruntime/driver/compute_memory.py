@@ -4,8 +4,6 @@ A *block* is a contiguous byte buffer in that memory: a NumPy array on a CPU, a 
 state are always in host memory, because donors and checkpoints read them there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, runtime_checkable

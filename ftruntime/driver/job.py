@@ -1,7 +1,5 @@
 """The settings of one process: its identity, the store's address, and the job's configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -4,8 +4,6 @@ Each position's driver queues the same gradient computations and state changes i
 runs once all drivers of the process have queued it. Other tasks, such as a watchdog's probe, run at once.
 """
 
-from __future__ import annotations
-
 import queue
 import time
 from collections import deque

@@ -4,8 +4,6 @@ An entry is written before others can observe the event. A killed process leaves
 entry. Timestamps come from the machine's monotonic clock.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import struct

@@ -1,8 +1,6 @@
 """Treats SIGTERM and similar signals as a *notice*: a scheduler's warning before it kills
 (docs/cluster.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -5,8 +5,6 @@ into the result buffer, and are summed and forwarded from there. A fully reduced
 partial sum. That is safe because the next rank has consumed the partial sum, and discards it if it is resent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

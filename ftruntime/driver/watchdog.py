@@ -8,8 +8,6 @@ Each tick is also the rank's heartbeat, from which a launcher can tell a hang lo
 limit is the last resort, and also ends a thread that only seems to advance.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import traceback

@@ -4,8 +4,6 @@ The training thread sleeps in ``Worker.next`` without holding the GIL. It gets t
 the protocol issued them, so optimizer steps and gradient computations are never reordered.
 """
 
-from __future__ import annotations
-
 import enum
 import queue
 import time

@@ -1,7 +1,5 @@
 """A time limit for a rank's own kernels, which does not run out while the rank is frozen."""
 
-from __future__ import annotations
-
 from typing import Final
 
 MIN_POLLS: Final = 8

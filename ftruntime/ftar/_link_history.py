@@ -4,8 +4,6 @@ A trial on a dead link stalls the whole job until it times out. So the pause bef
 what the last one has cost. Nothing here does I/O or reads a clock.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

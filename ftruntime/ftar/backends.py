@@ -1,8 +1,6 @@
 """Creates the all-reduce that the setting ``ftar.sums`` names: one of ``BACKENDS``, or a plug-in
 (docs/backends.md). A job wraps the former in ``Verified``, which may fall back to another."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import socket
@@ -116,7 +114,7 @@ def _ucx_errors() -> Callable[[], str]:
 
     try:
         last_ucx_error()
-    except (BuildError, WireError):
+    except BuildError, WireError:
         return str
     return last_ucx_error
 
@@ -148,7 +146,7 @@ def reads_state() -> bool:
         return wanted == "1"
     try:
         return any(transport.is_rdma for transport in ucx.transports(ucx_library()))
-    except (ConfigError, WireError):  # the job then sums in another way
+    except ConfigError, WireError:  # the job then sums in another way
         return False
 
 

@@ -11,8 +11,6 @@ is known which *parts* of the ring still reach each other. Then the first possib
 4. The ring's present path, with the largest part that has the job's state.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping

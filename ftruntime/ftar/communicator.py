@@ -6,8 +6,6 @@ lost its write permission (``grants.py``). A broken connection is replaced only 
 late bytes of the old connection could overwrite those of the new one (!).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections import Counter, deque

@@ -4,8 +4,6 @@ The protocol's ``Ring`` state machine handles timeouts, probes silent neighbours
 caused a failure. A subclass moves the chunks (ftar/README.md).
 """
 
-from __future__ import annotations
-
 import abc
 from collections import Counter
 from collections.abc import Callable

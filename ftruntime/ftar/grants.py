@@ -12,8 +12,6 @@ A writer that stalls for good never releases its slots, and only a new process i
 rank exits when ``RESERVED_BYTES`` are reserved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

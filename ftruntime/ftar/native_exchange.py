@@ -4,8 +4,6 @@ No Python runs for a chunk. When a decision is needed (a timer, a probe, a lost 
 counters are first replayed into the protocol's ring, which then decides as if it had moved the chunks.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 

@@ -10,8 +10,6 @@ The protocol's effects are carried out in their order, but no sooner than the ke
     anything else              nothing
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from ftruntime.protocol import effects as f

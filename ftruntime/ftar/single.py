@@ -1,7 +1,5 @@
 """The all-reduce of a job with one replica, whose gradients are their own sums (ftar/README.md)."""
 
-from __future__ import annotations
-
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Summing
 

@@ -1,7 +1,5 @@
 """Helpers for all-reduce back ends: polling with back-off, waiting for gradients, and reporting failures."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final

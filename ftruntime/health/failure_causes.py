@@ -1,7 +1,5 @@
 """Defines the record that a launcher keeps of each failure, and the codes of its causes (docs/operate.md)."""
 
-from __future__ import annotations
-
 import enum
 from typing import Any, Final, Literal
 

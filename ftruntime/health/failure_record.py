@@ -4,8 +4,6 @@ The launcher names a file in ``FTHSDP_FAILURE_FILE``. The rank writes a record t
 launcher, or the node that started the rank, reads it after the exit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import traceback
@@ -130,5 +128,5 @@ def read_failure(path: Path) -> FailureRecord | None:
     try:
         content = path.read_bytes()
         return None if refusal_of_json(content, FORMAT) else msgspec.json.decode(content, type=FailureRecord)
-    except (OSError, UnicodeError, msgspec.DecodeError):
+    except OSError, UnicodeError, msgspec.DecodeError:
         return None

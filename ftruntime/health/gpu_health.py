@@ -4,8 +4,6 @@ A rank asks CUDA for the error code of its context. A rank that hangs or aborts 
 started it listens to NVML. The text of the rank's errors is the fallback for both.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools
@@ -111,7 +109,7 @@ def _ask(cuda: Any, limit_s: float) -> int | None:
     try:
         RankThread(target=ask, name="ft-gpu-health", daemon=True).start()
         return answers.get(timeout=limit_s)
-    except (RuntimeError, queue.Empty):  # no thread starts while the interpreter exits
+    except RuntimeError, queue.Empty:  # no thread starts while the interpreter exits
         return None
 
 
@@ -181,5 +179,5 @@ def _nvml() -> Any:
     try:
         ctypes.CDLL("libnvidia-ml.so.1")
         return importlib.import_module("pynvml")
-    except (OSError, ImportError):
+    except OSError, ImportError:
         return None

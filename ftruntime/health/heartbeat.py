@@ -4,8 +4,6 @@ The rank's watchdog writes into a memory file of that process once a second. No 
 the two, so an outage cannot look like a frozen rank.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import enum

@@ -2,8 +2,6 @@
 raises ConfigError for an invalid value.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -4,8 +4,6 @@ Each rank writes its count into a memory file of the process that started it. So
 the count outlives a killed rank. This module imports no torch, because a script may set variables first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -1,7 +1,5 @@
 """``python -m ftruntime.launch``: the same as ``fthsdp launch``."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -6,8 +6,6 @@ earlier launches have left. No trained value depends on any of this, so errors o
 for long.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

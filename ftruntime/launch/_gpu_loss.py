@@ -12,8 +12,6 @@
 The files are the only record, so a health check may create and delete them, and they outlive the launcher.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

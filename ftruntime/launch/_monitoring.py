@@ -3,8 +3,6 @@
 Whatever fails here only warns. prometheus_client is imported late, since most jobs have no metrics.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

@@ -1,7 +1,5 @@
 """Keeps the job's healthy stalls in the run folder, so that no later launch takes one for a hang."""
 
-from __future__ import annotations
-
 import contextlib
 from copy import deepcopy
 from functools import partial

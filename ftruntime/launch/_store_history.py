@@ -1,7 +1,5 @@
 """Notices that a store elsewhere lacks the job's history, without which nobody can read the journals."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

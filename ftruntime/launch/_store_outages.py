@@ -3,8 +3,6 @@
 A frozen store keeps its connections, and the heads alone do not show whether a step was long or has waited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

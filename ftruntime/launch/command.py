@@ -1,7 +1,5 @@
 """The command lines of ``fthsdp launch`` and ``fthsdp node``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Keeps a job's failures and the times of its saves over all of its launches (launch/README.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections import deque

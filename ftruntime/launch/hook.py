@@ -10,8 +10,6 @@ never imports torch. Both are loaded under private names (``site/_fthsdp.py``), 
 of the script.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Defines the interface through which a launcher runs ranks, on its own machine or on nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -1,8 +1,6 @@
 """Runs one launched job: its folder, its store, and its replicas on this machine or on nodes
 (docs/cluster.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

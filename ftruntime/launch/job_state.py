@@ -1,8 +1,6 @@
 """Tells the store what only a launcher knows: which lives have ended, which replicas will not return, and
 whether the job is new."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from pathlib import Path

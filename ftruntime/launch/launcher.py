@@ -12,8 +12,6 @@ Unlike torchrun, the launcher also ends the lease of a replica that died, so tha
 it. Nothing here waits for a process, so one that hangs in the kernel delays only its own replica.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import signal

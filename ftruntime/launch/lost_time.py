@@ -1,7 +1,5 @@
 """Adds up the time that a launched job has lost since its first start, over all restarts and launches."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads from a run's folder when each replica has trained, recovered or been down, for the status page."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,8 +1,6 @@
 """Tells of a launcher's job: in its lines, the journal, the history, the status and the metrics. It decides
 nothing."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

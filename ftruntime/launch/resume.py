@@ -1,7 +1,5 @@
 """The option ``--resume``, which names an unchanged script's newest checkpoint in its arguments."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

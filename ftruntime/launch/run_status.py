@@ -1,7 +1,5 @@
 """Finds a job's status from its store or, if that does not answer, from the files in the run's folder."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterable

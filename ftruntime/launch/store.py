@@ -1,7 +1,5 @@
 """Supervises the store that a launcher serves. It is restarted when it dies, and recovers from its log."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from typing import Final

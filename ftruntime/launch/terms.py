@@ -9,8 +9,6 @@ Safety does not depend on when it sees that. A new folder has a new job id, so i
 own, and its store takes no rank of an earlier term (``stores/client.py``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading
@@ -101,7 +99,7 @@ class Term:
         """Return the state of the term before this one, which is "open" if it cannot be read."""
         try:
             earlier = within(JOIN_S, lambda: self._read(self.number - 1))
-        except (OSError, ConfigError):
+        except OSError, ConfigError:
             return "open"
         return earlier.state if earlier else "ended"
 

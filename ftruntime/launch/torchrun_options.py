@@ -3,8 +3,6 @@
 torch's own parser reads the line and the ``PET_`` variables. It is imported only for such a line.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import difflib
@@ -375,7 +373,7 @@ def _address(host: str) -> str:
     """Return the address of ``host``, of IPv4 if it has one, or "" if it has none yet."""
     try:
         address = str(min(socket.getaddrinfo(host, None), key=lambda found: found[0])[4][0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return "127.0.0.1" if address == "0.0.0.0" else address
 

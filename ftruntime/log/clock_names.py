@@ -3,8 +3,6 @@ times are comparable. The folder ``clocks/`` beside the logs has an empty file `
 of writer and each clock that it used.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Final, Literal

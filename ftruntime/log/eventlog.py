@@ -9,8 +9,6 @@ processes. So each timestamped entry is hashed alone, and the hashes are added u
 There is one total for each replica, which shows where two runs differ, and one for all other entries.
 """
 
-from __future__ import annotations
-
 import hashlib
 import struct
 import zlib

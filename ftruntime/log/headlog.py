@@ -1,7 +1,5 @@
 """Event log entries derived from heads: registrations, outcomes of rounds, and plans."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from ftruntime.protocol.head import Fate, Head, Rollback, Status, descends

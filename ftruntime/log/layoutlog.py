@@ -1,7 +1,5 @@
 """Builds the event log entry for a replica that starts with fewer GPUs than configured."""
 
-from __future__ import annotations
-
 from ..protocol.config import JobConfig
 from ..protocol.shrink import ShrunkLayout
 

@@ -1,7 +1,5 @@
 """Reads ``job.json``, to which leaders write their ``JobConfig``, beside the ranks' logs (*journals*)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 
@@ -21,5 +19,5 @@ def noted_config(journals: Path) -> JobConfig | None:
     """Return the job configuration in ``journals``/job.json, or None if that is missing or unreadable."""
     try:
         return msgspec.json.decode((journals / CONFIG).read_bytes(), type=JobConfig)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None

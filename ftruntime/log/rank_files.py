@@ -4,8 +4,6 @@ journals/2-0-5.log                  replica 2, position 0, life 5
 journals/ranks-2-64/2-100-5.log     positions 64 to 127 of replica 2
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,8 +1,6 @@
 """Writes ``FTHSDP_LOG`` on a thread of its own. A stalled disk, or a pipe that nobody reads, would otherwise
 block the control thread, and the replica would be ended as hung."""
 
-from __future__ import annotations
-
 import queue
 from typing import Final
 

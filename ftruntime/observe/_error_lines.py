@@ -1,7 +1,5 @@
 """Puts a script's exception into one line."""
 
-from __future__ import annotations
-
 import contextlib
 import traceback
 from pathlib import Path

@@ -3,8 +3,6 @@
 A script that divides its batch by the world size sees only one replica, and so trains more than it means to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

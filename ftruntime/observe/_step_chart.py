@@ -1,7 +1,5 @@
 """Draws which replicas have trained which steps, as plain text. Dry runs and crash tests both print it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ The mark is the file ``incomplete`` among the journals. Whoever destroys a part 
 it is gone, creates it. It holds a ``Loss``, or nothing if the disk was full or release 0.10 has made it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import shlex

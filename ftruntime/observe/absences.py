@@ -1,7 +1,5 @@
 """Finds the replicas without which a job has mostly trained, so that its log can say so."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

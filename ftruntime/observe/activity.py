@@ -1,8 +1,6 @@
 """Finds out what this rank is doing: its line of Python, and from torch's flight recorder which collectives
 it has begun and finished."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import linecache

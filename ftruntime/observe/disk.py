@@ -1,7 +1,5 @@
 """Detects that a folder's disk is full, so that error messages can name the cause and not only a symptom."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -4,8 +4,6 @@ One crash is seen many times: the launcher sees the process end, each peer loses
 the lease ends. The reports name the same replica at about the same time, which is what groups them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 

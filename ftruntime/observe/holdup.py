@@ -19,8 +19,6 @@ A ``Survey`` describes a subtree of ranks in bounded size. It keeps the likelies
 a bounded number of process groups. The leader asks for the groups of its suspects, so that these are kept.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import Final, TypeAlias

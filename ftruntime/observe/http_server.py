@@ -1,7 +1,5 @@
 """An HTTP server on which idle connections cannot use up the threads and descriptors of its process."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Writes the structured log: one event per line, as JSON or human-readable text."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import math

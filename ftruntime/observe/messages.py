@@ -1,7 +1,5 @@
 """Sends the messages of ranks, launchers and nodes through the logger ``fthsdp`` (docs/operate.md)."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

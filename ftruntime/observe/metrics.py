@@ -1,7 +1,5 @@
 """Prometheus metrics of one process, from its events."""
 
-from __future__ import annotations
-
 from ftruntime.protocol.errors import ConfigError
 
 from .observed_event import ObservedEvent

@@ -1,7 +1,5 @@
 """Defines the event that logs, metrics and spans consume, derived from the protocol's events and effects."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

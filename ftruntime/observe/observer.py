@@ -5,8 +5,6 @@ metrics, spans) and, at a leader, into the report that the store keeps for ``fth
 the rounds in the store's head, any other rank in the plans and outcomes that it receives from its leader.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable

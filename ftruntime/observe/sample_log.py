@@ -5,8 +5,6 @@ journals. With two writers, the log survives the loss of one. If all contributor
 with the square of the number of replicas.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

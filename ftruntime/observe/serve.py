@@ -4,8 +4,6 @@ It listens on loopback unless a host is named; then requests need the token in t
 keeps the changes of replicas' states, so a page that is opened late shows the whole run.
 """
 
-from __future__ import annotations
-
 import hmac
 import ipaddress
 import json

@@ -1,7 +1,5 @@
 """Observability settings of a process, read from the environment. By default only status reports are on."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Opens and closes a process's monitoring outputs together: its log, metrics and trace spans."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

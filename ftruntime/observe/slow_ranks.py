@@ -4,8 +4,6 @@ All ranks of a replica take equally long for a step. The slow one works for most
 others wait. So each rank samples its training thread, and the busiest ones are reported to the leader.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final

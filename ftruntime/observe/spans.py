@@ -3,8 +3,6 @@
 The spans go to the tracer provider that the process has set up. Without a provider, they are discarded.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from ftruntime.protocol.errors import ConfigError

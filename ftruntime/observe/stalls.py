@@ -5,8 +5,6 @@ the gap is lost, and is attributed to the phase in which it falls. ``StallClock`
 commit; the emulator applies it to a whole event log (``emulator/virtual/results/lost_time.py``).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import median

@@ -1,7 +1,5 @@
 """Splits the time from a replica's failure to its first gradient into phases (docs/operate.md)."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Mapping

@@ -7,8 +7,6 @@ Nothing is written if the start takes the usual time. A script without a Trainer
 to its end, and writes only while it shows no sign of life (``step_count.py``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Derives a job's status from the store's content and the reports of leaders and launchers."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection, Iterable

@@ -1,8 +1,6 @@
 """Puts a job's status into words and table rows, which the terminal and the live page both show. The argument
 ``found`` is the result of ``status.status``."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final, NamedTuple
 

@@ -1,8 +1,6 @@
 """Output on standard error. A full disk or a closed pipe there must not end a process, and a reader
 that pauses must not stop an event loop."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -122,5 +120,5 @@ def ignoring_write_errors() -> Iterator[None]:
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, sys.stderr.fileno())
         os.close(nowhere)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass

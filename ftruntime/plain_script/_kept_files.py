@@ -1,7 +1,5 @@
 """Keeps the files that a script replaces or deletes, until it is known whether they must be put back."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

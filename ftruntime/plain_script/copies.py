@@ -6,8 +6,6 @@ is found, the script goes on with a warning. A step on zeros, which only creates
 not count. This module imports no torch, because a script may set variables before it does.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import os
@@ -119,7 +117,7 @@ def _source(module: ModuleType) -> str:
     try:
         with open(file if isinstance(file, str) and file.endswith(".py") else os.devnull, "rb") as stream:
             return decode_source(stream.read())
-    except (OSError, SyntaxError, UnicodeError):  # the file may have changed since it was imported
+    except OSError, SyntaxError, UnicodeError:  # the file may have changed since it was imported
         return ""
 
 

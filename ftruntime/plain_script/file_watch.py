@@ -1,7 +1,5 @@
 """Shows which files a script is about to read, write or delete. It imports no torch."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

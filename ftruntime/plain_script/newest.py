@@ -14,8 +14,6 @@ These are guesses, so the launcher copies the files of later saves. If they find
 ``files_at_risk`` says what a new start could destroy.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import operator

@@ -6,8 +6,6 @@ would overwrite each other on NFS. Before its first step a script has nothing ne
 recorded only once it has opened the checkpoint that it was given, which they may replace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

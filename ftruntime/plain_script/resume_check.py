@@ -14,8 +14,6 @@ One that is in doubt trains on, since that step may have been a warm-up, or a pr
 replaces or deletes are kept, and it is stopped at the first checkpoint unless it has read what it was given.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import datetime

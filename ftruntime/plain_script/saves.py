@@ -1,7 +1,5 @@
 """Reads the ranks' records, and returns the script's saves in the order in which they began."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -5,8 +5,6 @@ and each plan names one order for all of its members. No sum depends on that ord
 and summed by itself. The ring and ``BucketReady`` count buckets by their places in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

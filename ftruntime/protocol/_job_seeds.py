@@ -3,8 +3,6 @@
 There it names the run, keeps out a replica with another seed, and is stored wherever the settings are.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -17,8 +17,6 @@ If a script's gradients are not reproducible, or depend on the replica, only its
 are compared. A replica with the job's script does none of this, and is admitted by its first plan.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace

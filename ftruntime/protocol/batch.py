@@ -9,8 +9,6 @@ When a step with a constant batch is retried, survivors keep their samples, so t
 both modes a replica that has lost GPUs gets fewer samples, so that it takes no longer than the others.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TypeAlias

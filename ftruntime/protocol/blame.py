@@ -4,8 +4,6 @@ A replica *accuses* a peer that it could not communicate with in a round. An acc
 round's outcome. It only keeps the same two replicas from making round after round fail.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 

@@ -1,7 +1,5 @@
 """Connects a rank to its replica's tree of ranks: the leader's commands go down, and replies come up."""
 
-from __future__ import annotations
-
 from . import messages as m
 from .config import JobConfig
 from .effects import Effect, Send

@@ -5,8 +5,6 @@ later rounds, which the ranks buffer as *held* rounds. It is used only if it has
 applied only to its own base, and must be complete at every rank and on the chain (!).
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -5,8 +5,6 @@ linearizable read. If that read also finds an older head or none, the client rep
 3.2). A request may never be answered, so each has a timer. The leader decides how to handle a timeout.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from . import store

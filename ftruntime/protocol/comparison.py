@@ -28,8 +28,6 @@ way. This tests every GPU. It takes no longer than testing one replica, which th
 for. A replica that could not read one of those samples sends zeros, and then only states are compared.
 """
 
-from __future__ import annotations
-
 import enum
 
 from .effects import Checksum, Effect, Recompute, Send, SetTimer

@@ -6,8 +6,6 @@ their windows start smaller and grow more slowly. A ``Window`` is immutable, and
 last round's final window.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

@@ -5,8 +5,6 @@ Its key ``config`` holds the ``JobConfig``, its key ``script`` may hold further 
 ``program`` a ``Program``. The Trainer stores the whole of ``checkpoints.runs.Run`` there.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator, Mapping, Sequence

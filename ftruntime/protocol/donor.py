@@ -17,8 +17,6 @@ all ranges of a fetch come from the same (step, lineage), however long the fetch
 Requests wait because a catcher's rank may hear of a plan sooner than its donor's rank does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from .effects import Effect, Freeze, Release, Send, SendRange

@@ -4,8 +4,6 @@ A machine never does any of this itself: it returns effects, and a driver carrie
 order. Each effect says which event answers it, if any (``events.py``).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from .head import Written

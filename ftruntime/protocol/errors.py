@@ -1,7 +1,5 @@
 """The four classes of error (design 3.4) and the report that a rank makes of one."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

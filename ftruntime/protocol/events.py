@@ -1,7 +1,5 @@
 """Everything that a driver tells the protocol. Messages from other ranks come as ``Received``."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .errors import ErrorReport

@@ -17,8 +17,6 @@ To *seal* a round is to begin aborting it. The rank answers only after the all-r
 until then another member may still learn that this rank has all summed gradients, and rely on that.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

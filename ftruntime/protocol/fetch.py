@@ -21,8 +21,6 @@ All ranges carry the lineage of the target state, so ranges from different donor
                  not name it: nothing it sends has an effect
 """
 
-from __future__ import annotations
-
 import enum
 
 from .effects import Effect, Send, SetTimer, Stage, Unstage

@@ -3,8 +3,6 @@
 Only ranks with children need these classes. A leaf sends its own reply or vote straight to its parent.
 """
 
-from __future__ import annotations
-
 from .errors import ErrorReport
 from .ids import Position
 from .messages import Scalars

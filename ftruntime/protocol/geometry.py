@@ -19,8 +19,6 @@ In a piece with p chunks per partition, ring step t in 0 .. 2(N-1)-1 and chunk c
 Geometries are immutable and shared between all ranks of a process: get them from ``geometry``.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """The messages that tell an operator which steps a job loses, and which are saved (design 3.2)."""
 
-from __future__ import annotations
-
 from .effects import Effect, Note
 from .head import Head
 from .ids import Round, Step

@@ -3,8 +3,6 @@
 The pure functions that change the head are in ``advance.py``, ``recovery.py`` and ``registry.py``.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from typing import TypeAlias

@@ -4,8 +4,6 @@ Plain integers are used for the parts (replica, incarnation, position, round, st
 the hot path hashes and compares machine words; this file gives them their names.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgspec

@@ -5,8 +5,6 @@ compare-and-set. The intent always keeps its round. So if the store's answer is 
 first, the leader learns that round's outcome and never commits a second time (!).
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

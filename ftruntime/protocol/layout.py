@@ -1,7 +1,5 @@
 """Maps the chunks of one ring member to byte ranges of the gradient buckets (``geometry.py``)."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

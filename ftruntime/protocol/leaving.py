@@ -4,8 +4,6 @@ No round may fail for it, and the newest state must not be lost (design 3.2, 3.7
 gets no answer, from the store or from the other holders of that state, saves *alone*.
 """
 
-from __future__ import annotations
-
 import enum
 
 from .effects import Effect, Exit, Note

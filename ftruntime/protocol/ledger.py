@@ -4,8 +4,6 @@ The ledger does not store which replica reads which stream (design 3.1). That is
 the contributors alone, so every planner and replay agrees, and replicas mostly keep their streams.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec

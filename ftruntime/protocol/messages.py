@@ -5,8 +5,6 @@ and the catch-up links between equal positions. A message that crosses replicas 
 round and the sender's incarnation, so that nothing stale has an effect (design 3.4).
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -1,7 +1,5 @@
 """A leader's view of its replica's speed: measures it, reports a straggler, and orders its eviction."""
 
-from __future__ import annotations
-
 from .config import JobConfig
 from .effects import Effect, Note
 from .head import Head

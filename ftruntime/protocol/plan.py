@@ -4,8 +4,6 @@ A plan is immutable and complete: members that hold the same plan act consistent
 ``planner.py`` makes plans; this file defines them.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 

@@ -6,8 +6,6 @@ between the gradients. It has a *part* for each tensor, or for a few in a large 
 separately. A part's *noise* is the distance between two computations of it by the same process.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Iterable, Sequence

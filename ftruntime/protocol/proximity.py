@@ -4,8 +4,6 @@ A replica's *place* is a path of ever smaller domains, such as ``("building-1", 
 equal, as in a job without topology, nothing here changes the order of the replicas' numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from .ids import MemberId

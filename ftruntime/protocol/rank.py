@@ -3,8 +3,6 @@
 ``step`` is the whole interface of the protocol: one event in, effects out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The record that each member keeps in the store: what its replica holds now (design 3.2)."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

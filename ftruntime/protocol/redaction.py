@@ -1,7 +1,5 @@
 """Keeps the secrets of a command line out of files."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

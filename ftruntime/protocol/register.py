@@ -5,8 +5,6 @@ refused once a later incarnation has registered in the head or has written (desi
 process that has not registered yet: it may write a record, which fences no other.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ writes. A process whose answer was lost registers again, and must not fence itse
 sends a unique *nonce*, and a repeated nonce gets the same incarnation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

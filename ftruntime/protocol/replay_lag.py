@@ -4,8 +4,6 @@ It would never return, so it asks them to delay their commits until it is level.
 that request for one more round, so a catcher that hangs is not waited for again and again.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from .effects import Effect, Note

@@ -20,8 +20,6 @@ proves that they cannot deadlock. Every input takes the time ``now`` (seconds) a
 wants done; inputs that may be stale return False when ignored.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Any, Final, TypeAlias
 

@@ -4,8 +4,6 @@ Such a catcher cannot fall behind, because every step waits for it. The only sig
 So a contributor compares its step times with those before the catcher joined. This works with any all-reduce.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from .batch import sample_count

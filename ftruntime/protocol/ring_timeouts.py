@@ -14,8 +14,6 @@ the answer, so the hung replica's id travels along the chain of waiting ranks. A
 accuses the silent neighbour.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final
 

@@ -19,8 +19,6 @@ To *seal* a round is to begin aborting it. Only the head decides the outcome, ne
 lost answer (!). A replica that has discarded the gradients must catch up if the round commits anyway (!).
 """
 
-from __future__ import annotations
-
 import enum
 
 from .errors import ErrorReport

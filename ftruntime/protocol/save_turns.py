@@ -11,8 +11,6 @@
 Safety does not depend on this. Two replicas with different views of the store may both save.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

@@ -11,8 +11,6 @@
 ``save_turns.py`` says who writes, and ``timeline.py`` for how long the result is valid.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

@@ -13,8 +13,6 @@ STATE   exits                                             a new run begins
 A *run* is a stretch of a job in which no STATE setting changes. A new run starts from the last checkpoint.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator
 from typing import NamedTuple, get_type_hints

@@ -11,8 +11,6 @@ Links are FIFO and the leader sends one command at a time, so no other state cha
 catcher's rank may begin to buffer another round's gradients meanwhile.
 """
 
-from __future__ import annotations
-
 import enum
 
 from . import messages as m

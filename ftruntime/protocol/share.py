@@ -13,8 +13,6 @@ VOTED     apply                                    APPLIED   serves neighbours t
 any       drop                                     -         frees the buffers
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Any
 

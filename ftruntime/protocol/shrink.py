@@ -12,8 +12,6 @@ give it fewer samples. The layout is fixed for one life:
     growing  a later round does not name it        it exits (!); the next life has the GPUs that work
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

@@ -5,8 +5,6 @@ number of skipped samples between its stream's cursor and itself, and splits a r
 Each replica thus keeps its sample count, and a cursor passes a skipped range when its stream is next trained.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from .batch import Ranges

@@ -16,8 +16,6 @@ every replica, outlives any process, and can be given to a job that is not runni
 Each function raises ConfigError, with the reason and the remedy, if the order cannot be carried out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -6,8 +6,6 @@ nothing. A restarted replica goes by the records of the others.
 No limit here ever falls when a setting is raised.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from statistics import median_low

@@ -5,8 +5,6 @@ brings every change in the order in which the store made it. Any request may sta
 though the store carried it out: that is the lost answer that the rules marked (!) are about.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from .head import Head

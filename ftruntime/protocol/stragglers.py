@@ -9,8 +9,6 @@ ease        also gets fewer microbatches of a constant batch. If the job is fast
 replace     as ``ease``, but it exits instead of sitting out, so that a spare takes its place
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from statistics import median_low
 from typing import Final

@@ -20,8 +20,6 @@ the rest will not come. A dead one is forgotten.
     BROKEN         - (the round's held gradient is useless: design 3.5, a gap means a newer snapshot)
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from .effects import Effect, PostTap, Send, StoreTap

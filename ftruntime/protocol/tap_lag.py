@@ -20,8 +20,6 @@ The others wait in AWAITED and OVERDUE, for at most two catch-up windows of roun
 a late catcher gets no help.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

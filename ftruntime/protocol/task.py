@@ -1,7 +1,5 @@
 """What a plan asks of one replica: the same for all of its ranks, so its leader works it out once."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -3,8 +3,6 @@
 A leader writes its record only when the median changes, so a steady job adds no traffic to the store.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

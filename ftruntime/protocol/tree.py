@@ -4,8 +4,6 @@ Position 0 is the root. The shape depends on nothing but the number of ranks and
 every replica folds floating-point scalars in the same order and gets the same bits (design 3.3).
 """
 
-from __future__ import annotations
-
 from .ids import Position
 
 

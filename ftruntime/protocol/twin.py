@@ -5,8 +5,6 @@ one can be built from the other. The rank must be *resting*: it has voted, its n
 from it, and it only waits for its device to finish the optimizer step.
 """
 
-from __future__ import annotations
-
 import copy
 
 from .ids import Position

@@ -11,8 +11,6 @@ without it. The job's settings are those of the replica that has trained longest
 settings, and then to the lowest replica number.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

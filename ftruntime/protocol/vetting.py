@@ -6,8 +6,6 @@ Otherwise all up-to-date replicas compute the same samples twice, and are compar
 replica that may train if there is one, or else one with which most of the others agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

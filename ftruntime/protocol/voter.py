@@ -3,8 +3,6 @@
 ``share.py`` lists the states of a round at a rank. ``member.py`` begins rounds, and applies or drops them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from . import messages as m

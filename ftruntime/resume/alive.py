@@ -5,8 +5,6 @@ lock proves the job's death only on the machine that has held it, since some fil
 local, and a bucket has none. Other starts wait for the beats to end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl
@@ -118,7 +116,7 @@ class Sign:
         """Call it without the lock, which closing any descriptor of the file would release."""
         try:
             return msgspec.json.decode(request(self._file.read_bytes), type=_Beat)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except msgspec.DecodeError:  # it was locked, but not yet written
             return _Beat()

@@ -4,8 +4,6 @@ A process or a batch script may make several jobs, its *trials*. So a start firs
 goes on from, and then the one among them that is its own.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection
 from typing import Final, Literal, NamedTuple

@@ -6,8 +6,6 @@ A job has at most one such record. Each launch moves it to its own id, or delete
 A path outside the place needs none, because it never wins over the job's own checkpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 

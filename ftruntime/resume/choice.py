@@ -4,8 +4,6 @@ A launcher's job is known by its folder, and its ranks ask the table once they k
 (``train/runs/_other_experiment.py``). A job without one is known by its experiment (``alone.py``).
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

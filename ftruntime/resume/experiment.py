@@ -1,7 +1,5 @@
 """Takes the fingerprint of an experiment, and compares two: their arguments, files and variables."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Chooses the checkpoint with which the job in a launcher's folder begins (docs/checkpoints.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Collection
@@ -181,7 +179,7 @@ def loses_nothing(folder: Path, checkpoints: Path, begin_with: str) -> bool:
     checkpoint of its own."""
     try:
         last = find(folder, checkpoints).checkpoint
-    except (BadCheckpoint, ConfigError, OSError):
+    except BadCheckpoint, ConfigError, OSError:
         return False
     return not last or Path(last).name in (INITIAL, Path(begin_with).name)
 

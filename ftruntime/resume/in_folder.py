@@ -4,8 +4,6 @@ A Trainer's ranks gather the facts (``train/runs/_other_experiment.py``), and un
 does (``unchanged_script.py``). Nothing here reads a file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

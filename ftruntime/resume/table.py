@@ -5,8 +5,6 @@ another experiment's state unless the user has named it, and no interrupted job 
 checkpoint. Where the facts leave that open, it refuses. Nothing here does I/O.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from functools import reduce

@@ -4,8 +4,6 @@ Such a script says neither its seed nor its last step. So it has finished if its
 trains on only if it raises a number such as ``epochs``. The functions raise OSError and ConfigError.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

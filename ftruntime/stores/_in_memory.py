@@ -1,7 +1,5 @@
 """The store of a job without a launcher. A restart begins with a new one, so it writes nothing to a disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from ftruntime.protocol.register import Register

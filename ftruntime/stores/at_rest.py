@@ -4,8 +4,6 @@ The server keeps the status reports in memory. It also copies them to the file `
 the file shows what the job last reported, and its age shows whether the server is still alive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time
@@ -98,7 +96,7 @@ def _pulse(folder: Path) -> Pulse:
     """Read the server's heartbeat file. Return an empty ``Pulse`` if it is unreadable or too new a format."""
     try:
         pulse = msgspec.msgpack.decode((folder / PULSE).read_bytes(), type=Pulse)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return Pulse()
     return pulse if pulse.format <= FORMAT else Pulse()
 

@@ -1,7 +1,5 @@
 """An exclusive lock on a folder: two processes writing one log would corrupt it."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

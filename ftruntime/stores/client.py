@@ -4,8 +4,6 @@ Requests on a broken connection stay unanswered, which the protocol allows. Afte
 delivers the current state and the leases that have ended meanwhile.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import Any

@@ -1,7 +1,5 @@
 """A job's whole store as one value, for back ends that can update a value atomically (docs/backends.md)."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

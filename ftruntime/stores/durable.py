@@ -1,7 +1,5 @@
 """Keeps a job's head, records and leases on disk. Each change is logged before any client sees it."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -66,7 +64,7 @@ class DurableRegister:
             self._history = (folder / KEPT).exists()
             for record in _decoded(self._log._replay(), self._log.path):
                 self._redo(record)
-        except (DamagedLog, OSError):
+        except DamagedLog, OSError:
             self.close()
             raise
 

@@ -5,8 +5,6 @@ write fails the store stops, and no client has seen those changes. After a resta
 its full time again, because renewals may have been missed.
 """
 
-from __future__ import annotations
-
 import resource
 from collections import defaultdict
 from collections.abc import Iterable

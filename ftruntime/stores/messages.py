@@ -1,7 +1,5 @@
 """Messages between a member and the embedded store, sent over ``ftruntime.wire``."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ftruntime.observe import Report

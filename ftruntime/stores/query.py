@@ -1,7 +1,5 @@
 """A single query to a store for the status of its job."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Mapping
@@ -59,7 +57,7 @@ def kept_token(folder: Path, job: str) -> str:
             if about.st_uid != os.geteuid() or about.st_mode & 0o077:
                 return ""
             known = msgspec.json.decode(kept.read(), type=Connect)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return ""
     return known.token if known.job == job else ""
 

@@ -3,8 +3,6 @@
 The seal covers the key and the value. It does not encrypt, and cannot prevent deletion.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from typing import Final

@@ -3,8 +3,6 @@
 The job's token is read from the environment, FTHSDP_TOKEN, so that no list of processes shows it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

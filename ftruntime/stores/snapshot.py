@@ -1,7 +1,5 @@
 """The whole content of a store as one value: the head, the records, the leases, and where ranks listen."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ftruntime.protocol.head import Head

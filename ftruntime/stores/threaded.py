@@ -4,8 +4,6 @@ Requests run one at a time, in order. When one fails, those queued behind it are
 unanswered, which the protocol allows during an outage.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

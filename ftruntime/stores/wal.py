@@ -6,8 +6,6 @@ its length followed by zeros. That record is truncated. A bad record followed by
 and damaged later. Such a log is refused, because truncating it would silently lose data.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

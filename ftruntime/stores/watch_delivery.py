@@ -1,7 +1,5 @@
 """Delivers watch messages to a member's callbacks, including what an interrupted watch missed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ftruntime.protocol import store

@@ -1,7 +1,5 @@
 """Parses FTHSDP_STORE, and connects to the consensus store that it names, built in or plugged in."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 from typing import Final

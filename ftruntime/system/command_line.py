@@ -1,7 +1,5 @@
 """What all commands share: their exit statuses, and the error for bad input."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sets this process's soft limit of open files."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 from typing import Final

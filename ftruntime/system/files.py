@@ -1,7 +1,5 @@
 """Reads the files that users save, and writes files that must appear whole."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

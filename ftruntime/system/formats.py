@@ -7,8 +7,6 @@ a key. From format 2 on, a binary log of length-prefixed blocks begins with ``he
 first release reads as a block of impossible length.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -5,8 +5,6 @@ So memory is never overwritten while it is read. In particular, a chunk of an ab
 while it is being sent (!).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

@@ -5,8 +5,6 @@ The cache is ``$FTHSDP_CACHE``, else ``$XDG_CACHE_HOME/fthsdp``, else ``~/.cache
 image can be built with one and run without.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib
@@ -58,7 +56,7 @@ def needs_compiling(source: Path, flags: Sequence[str] = (), *, key: str = "") -
     """Return whether ``build_library`` would run a compiler for these arguments."""
     try:
         return not _cached(source, flags, key).exists() and bool(_compiler(source))
-    except (NoCompiler, OSError):
+    except NoCompiler, OSError:
         return False
 
 

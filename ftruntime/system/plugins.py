@@ -1,7 +1,5 @@
 """Finds back ends from other packages: by the name of an entry point, or as ``module:name``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 

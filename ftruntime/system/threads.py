@@ -4,8 +4,6 @@ A thread begins with device 0. Python collects garbage on whichever thread alloc
 torch's can switch devices and back. So even a thread that uses no device could create a context on GPU 0.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

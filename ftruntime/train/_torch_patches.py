@@ -3,8 +3,6 @@
 Each replacement is a context manager, which puts the original back.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import sys

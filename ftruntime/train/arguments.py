@@ -1,7 +1,5 @@
 """Holds and checks the arguments of a Trainer, and declares the keys of its ``config``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypedDict

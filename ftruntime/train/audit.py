@@ -1,7 +1,5 @@
 """Describes a rank's data and parameters for the journal of an audited job, which ``fthsdp check`` reads."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

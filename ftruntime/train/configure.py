@@ -1,7 +1,5 @@
 """Derives a job's ``JobConfig`` from the model, the environment and the arguments of the Trainer."""
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Connects a Trainer to its driver. A run on mock GPUs overrides this by setting ``Job.execution``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

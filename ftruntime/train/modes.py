@@ -1,7 +1,5 @@
 """Gives a Trainer one interface to its job, with a launcher (``Launched``) or without one (``Alone``)."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -3,8 +3,6 @@
 ``RankProcess`` runs one rank. ``shrink`` has subclasses for replicas that can continue with fewer GPUs.
 """
 
-from __future__ import annotations
-
 import atexit
 import shlex
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tells a script how large its job is, before the Trainer exists."""
 
-from __future__ import annotations
-
 import math
 import os
 from typing import Any, NamedTuple

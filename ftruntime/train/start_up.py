@@ -9,8 +9,6 @@ The order is fixed, because each stage needs the one before:
 5. The initial state and the run's description are stored in that folder, unless ``FinishedJob`` defers it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial

@@ -9,8 +9,6 @@ The body computes gradients and nothing else. After a failure it may run again f
 replica that catches up does not run it at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Defines ``Update``, which describes an optimizer update to the script, and the script's update hooks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple

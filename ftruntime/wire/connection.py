@@ -8,8 +8,6 @@ LOST    -          ``on_lost`` was called once, with the reason
 CLOSED  -
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import socket
@@ -68,7 +66,7 @@ def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
     """
     try:
         return int((folder / limit).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

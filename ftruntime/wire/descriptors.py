@@ -1,7 +1,5 @@
 """The sockets of this process, including those that native libraries have opened."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

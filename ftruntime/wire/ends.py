@@ -1,7 +1,5 @@
 """Listening for and dialling authenticated connections."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

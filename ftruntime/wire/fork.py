@@ -8,13 +8,11 @@ Gloo and UCX do not expose which sockets are theirs. Their sockets lack close-on
 client libraries set, so a rank's children are disconnected from all internet sockets that lack that flag.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket
 import weakref
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from .descriptors import internet_sockets
 
@@ -23,14 +21,13 @@ class Closeable(Protocol):
     def close(self) -> object: ...
 
 
-Held = TypeVar("Held", bound=Closeable)
 _held: weakref.WeakSet[Closeable] = weakref.WeakSet()
 _remote_ports: set[int] = set()
 _served_ports: set[int] = set()
 _rank_pids: set[int] = set()
 
 
-def closed_in_children(held: Held) -> Held:
+def closed_in_children[Held: Closeable](held: Held) -> Held:
     """Have every forked child close ``held``, and return it. Its ``close`` must be idempotent and must only
     close descriptors, because an object such as an epoll instance is shared with the parent."""
     _held.add(held)

@@ -7,8 +7,6 @@ would be. Bulk data is a payload, which is neither encoded nor copied on its way
 straight into the memory that the receiver names.
 """
 
-from __future__ import annotations
-
 import copy
 import struct
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ Sponsors connect to the same port, and are asked whether they own each connectio
 clients behind NAT or another proxy are rejected; ``FTHSDP_OPEN_TCPSTORE=1`` admits all clients.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Chooses the network interface and address that a rank uses, since a slow one would slow training."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import socket

@@ -7,8 +7,6 @@ Timers count the time for which the process has run. Otherwise a stopped process
 on all peers at once, before reading the messages that they sent meanwhile.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math
@@ -73,7 +71,7 @@ class Loop:
             return  # the loop checks the queue before it sleeps (!)
         try:
             self._wake_out.send(b"\0")
-        except (BlockingIOError, OSError):
+        except BlockingIOError, OSError:
             return  # the pipe is full of wake-ups, or the loop has ended
 
     def _woken(self, mask: int) -> None:
@@ -105,7 +103,7 @@ class Loop:
         """Stop watching ``sock``, without closing it."""
         try:
             del self._keys[self._selector.unregister(sock).fd]
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return
 
     def descriptors(self) -> list[int]:

@@ -1,7 +1,5 @@
 """Resolves host names anew for each connection, because a name may appear late or change its address."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import socket

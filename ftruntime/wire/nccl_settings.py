@@ -1,7 +1,5 @@
 """Reads the network settings that a site has made for NCCL, so that UCX can follow them (ftar/README.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Mapping, Sequence

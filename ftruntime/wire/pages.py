@@ -4,8 +4,6 @@ The kernel reads those pages later, when the NIC or a receiver on the same host 
 may be unmapped but must not change until the *receiver* has read it, even if the send call has returned (!).
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

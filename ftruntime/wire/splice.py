@@ -1,7 +1,5 @@
 """Copies bytes between two sockets in both directions, on a loop."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Iterable loaders that are broken in one way each, and the tests that must notice (mutants.py)."""
 
-from __future__ import annotations
-
 import os
 import random
 from typing import ClassVar

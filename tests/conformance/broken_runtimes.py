@@ -3,8 +3,6 @@
 They are models: a job in which a turn is a step, and nobody is a process.
 """
 
-from __future__ import annotations
-
 import time
 
 import pytest

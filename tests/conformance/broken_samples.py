@@ -1,7 +1,5 @@
 """Sources and datasets that are broken in one way each, and the tests that must notice (mutants.py)."""
 
-from __future__ import annotations
-
 import os
 import random
 import struct

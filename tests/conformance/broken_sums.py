@@ -1,7 +1,5 @@
 """All-reduces that are broken in one way each, and the tests that must notice. Run by test_broken.py."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """Wires that are broken in one way each, and the tests that must notice. Run by test_broken.py."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

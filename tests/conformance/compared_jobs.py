@@ -4,8 +4,6 @@ A job of either kind is driven alike: ranks report what they do to files, and th
 stall is, is worked out from the survivors' own reports: the longest time between two of their commits.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import json

@@ -1,8 +1,6 @@
 """A consensus store in a folder, for testing the conformance suite. It is correct, and subclasses can break
 it. One file has the content and the latest news, and each write replaces that file under a lock."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import threading

@@ -1,8 +1,6 @@
 """An in-process consensus store for testing the conformance suite. It is correct, and subclasses can break
 it."""
 
-from __future__ import annotations
-
 from conformance.stores import Served
 from ftruntime.protocol import store as s
 from ftruntime.protocol.register import Register

@@ -6,8 +6,6 @@ says:    a text that the failure must contain
 report:  OWNER/REPOSITORY#NUMBER of a public report of a similar fault
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import import_module

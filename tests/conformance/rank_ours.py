@@ -5,8 +5,6 @@
 It does what `rank_torchft.py` does: sleeps, gives a gradient that has a one for each sample, applies sums.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

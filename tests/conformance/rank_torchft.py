@@ -7,8 +7,6 @@ replica that returns goes on where its data were, which is kinder than its examp
 the project.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """Adapters that present jobs of this runtime and of torchft to the conformance suite."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

@@ -1,8 +1,6 @@
 """Runs the conformance suites on broken back ends. Each must fail the expected tests, with a message that
 says why."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The suite for adapters passes right ones, and names the test that each mistake fails."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

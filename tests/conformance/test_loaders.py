@@ -1,7 +1,5 @@
 """The suite for iterable data passes torchdata's loader, and refuses what the trainer refuses."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.utils.data import DataLoader

@@ -1,7 +1,5 @@
 """examples/backends, installed outside the checkout: a job trains on its back ends."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

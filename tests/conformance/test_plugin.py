@@ -1,7 +1,5 @@
 """The plugin as other people use it: from a package of their own, beside an installed fthsdp."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

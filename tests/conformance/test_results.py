@@ -1,7 +1,5 @@
 """Reports of conformance suites: read again, and compared."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """This runtime does what any fault tolerant runtime must, seen from outside."""
 
-from __future__ import annotations
-
 import pytest
 
 from .compared_jobs import Ours

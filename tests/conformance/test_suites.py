@@ -1,7 +1,5 @@
 """The rules of all conformance suites: what tests cite, and what back ends may leave out."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The agenda hands out each fault once, when it is due, in the schedule's order."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

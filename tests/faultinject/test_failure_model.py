@@ -1,7 +1,5 @@
 """The failure model against the published figures, and as a function of its arguments alone."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

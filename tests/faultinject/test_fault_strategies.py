@@ -1,8 +1,6 @@
 """Tests that Hypothesis strategies draw valid schedules, cover every fault kind, and leave enough replicas
 healthy."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, Phase, find, given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tests how the cases of a fuzz campaign are drawn and shrunk, without running them."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """The injector for real processes strikes each fault once, at its onset and its target."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

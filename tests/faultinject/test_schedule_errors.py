@@ -1,7 +1,5 @@
 """Tests that each mistake in a schedule gives one line with its location, the value and the remedy."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -1,7 +1,5 @@
 """Tests that schedules are read back as written, and that the examples in the manual are valid."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The installed pytest plugin leaves other projects alone, and loads the suites' plugin when it is needed."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

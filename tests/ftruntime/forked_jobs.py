@@ -3,8 +3,6 @@
 Importing torch takes longer than these jobs train, so it is done once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import faulthandler

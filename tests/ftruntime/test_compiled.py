@@ -1,8 +1,6 @@
 """Tests that the compiled core behaves like the Python one, and that a build of other sources is never
 used."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,8 +1,6 @@
 """Tests that a file of a newer format is left unchanged, and refused in one line with file, number and
 remedy."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

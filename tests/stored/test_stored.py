@@ -1,8 +1,6 @@
 """Tests that the data which release 033fc3d stored opens completely, with the same results (``store_all.py``
 wrote it)."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

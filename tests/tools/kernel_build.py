@@ -5,8 +5,6 @@ GPU.
     python -m tests.tools.kernel_build --arch 100 --json
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -7,8 +7,6 @@ Times are CPU seconds, so the machine need not be idle. Launchers and ranks are 
 imported torch. ``--results FILE`` collects the rows of several runs, and ``--write`` puts them into the page.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

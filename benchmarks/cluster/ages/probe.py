@@ -1,7 +1,5 @@
 """Measures a job from inside one rank, and kills or stops it at the steps that ``orders.txt`` names."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Trains a tiny model on the kind of data that the first argument names. An epoch has two steps."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

@@ -1,7 +1,5 @@
 """A torchrun script that saves every second step, keeps three files, and resumes from its argument."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from pathlib import Path

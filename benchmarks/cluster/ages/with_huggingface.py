@@ -1,7 +1,5 @@
 """Trains a tiny model with the Hugging Face adapter. It logs each step, and an epoch has two."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import probe

@@ -3,8 +3,6 @@
 A column's *role* is what it holds: the time, host, cause, end, repair time or state of a failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 

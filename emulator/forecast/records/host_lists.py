@@ -1,7 +1,5 @@
 """Expands a table's cell that names several hosts, as ``gpu[001-064,070]`` or ``a1,a2``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Reads the Xid errors of NVIDIA's driver from a kernel log: syslog, ``journalctl -k`` or ``dmesg -T``."""
 
-from __future__ import annotations
-
 import re
 
 from .log_lines import date_in, times_of

@@ -1,7 +1,5 @@
 """Reads node failures from Kubernetes events: ``kubectl get events -A -o json``, or its table."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any

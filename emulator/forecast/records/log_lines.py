@@ -1,7 +1,5 @@
 """Finds the dates of a text log's lines, as syslog, journalctl, dmesg and Slurm write them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Cuts implausibly long pauses out of a failure log, since one mistyped year would hide its failure rate."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise

@@ -1,7 +1,5 @@
 """Reads a failure log of any supported format, and records how each row was understood."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

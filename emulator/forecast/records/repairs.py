@@ -1,7 +1,5 @@
 """Joins the row that starts a failure and the row that ends it into one failure with its repair time."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

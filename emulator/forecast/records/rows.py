@@ -1,7 +1,5 @@
 """The rows that every format of failure log is turned into, and the user's description of a log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 

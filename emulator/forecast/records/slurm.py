@@ -1,7 +1,5 @@
 """Reads failed jobs from the output of Slurm's ``sacct``, as a table in any of its forms or as JSON."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any

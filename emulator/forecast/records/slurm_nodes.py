@@ -3,8 +3,6 @@
 Both have several rows for one outage, as when a silent node is later drained for its repair.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Reads tables from CSV, aligned text and JSON, and finds their header even below other lines."""
 
-from __future__ import annotations
-
 import bz2
 import csv
 import gzip

@@ -4,8 +4,6 @@ It accepts most date formats, Unix timestamps in seconds to nanoseconds, and spr
 ambiguous column is an error, because only its author knows what it means.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Sequence
@@ -169,7 +167,7 @@ def _one(text: str, line: int) -> float | datetime | _Moment:
             return value
     try:
         return _spelt(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ScheduleError(f"line {line}: time {shown(text)} does not fit; {_ABOUT}") from None
 
 
@@ -188,7 +186,7 @@ def _amount(text: str, line: int) -> float | datetime | None:
     unit = UNITS.get(UNIT_SIGNS.get(match[2], match[2])) if match else None
     try:
         return datetime.fromtimestamp(_number(match[1]) * unit, UTC) if match and unit else None
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

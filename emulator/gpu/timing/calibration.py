@@ -4,8 +4,6 @@ The shapes in the trace give the work of each matmul, attention, elementwise ker
 *family* of work, such as all matmuls, gets one factor: its measured time divided by its predicted time.
 """
 
-from __future__ import annotations
-
 import gzip
 import math
 import re

@@ -3,8 +3,6 @@
 The figures are fitted to a 2 GHz host with the store beside it (benchmarks/comparison/gpu_step.md).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from .work import Work

@@ -3,8 +3,6 @@
 ``benchmarks/rehearsal/fit_costs.py`` writes the coefficients in ``costs.json``, and credits their sources.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """Writes a predicted step in the trace event format, which ui.perfetto.dev opens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Predicts the time of a step, and the figures that follow from it."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import pairwise

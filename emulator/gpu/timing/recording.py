@@ -1,7 +1,5 @@
 """The list of what one process has queued on its GPUs during its first steps, and the file that stores it."""
 
-from __future__ import annotations
-
 import contextlib
 import lzma
 import threading

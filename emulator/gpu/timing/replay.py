@@ -5,8 +5,6 @@ so they overlap only with transfers. A collective starts when all its ranks have
 communicator is free.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict, deque

@@ -4,8 +4,6 @@ It is a closed form of ``benchmarks/ftar/modelled_ring.py``, which runs FTAR's o
 ``tests/ftruntime/ftar/test_pipelining.py`` compares the two.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Describes one kernel or collective by the sizes that decide its duration, on any GPU."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple

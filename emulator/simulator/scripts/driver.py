@@ -3,8 +3,6 @@
 The gradient's second bucket carries the numbers of the samples, so each update shows what it has trained.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

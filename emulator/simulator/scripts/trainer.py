@@ -23,8 +23,6 @@ The history's ``habits`` add to the script:
     upload        a handler of the error uploads for minutes, without any sign of work
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -4,8 +4,6 @@
 An object appears whole and durable or not at all, and nothing can be renamed.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import sys

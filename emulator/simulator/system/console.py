@@ -1,7 +1,5 @@
 """Collects the standard output and error of all virtual processes, in the order of time."""
 
-from __future__ import annotations
-
 import io
 import sys
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ host has the only copy. Changes of folders are journalled in order, as by ext4: 
 ones durable, and a power loss of the file server undoes some of the later ones.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterator
 from typing import Final, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The file calls of ``os`` and ``open``, on the virtual disk. Real files, such as sources, are read-only."""
 
-from __future__ import annotations
-
 import builtins
 import errno
 import fcntl

@@ -4,8 +4,6 @@ It must happen before the runtime is imported, because modules keep what they fi
 default argument. Native libraries should be imported earlier.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import tempfile

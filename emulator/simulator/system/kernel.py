@@ -5,8 +5,6 @@ seeded generator, so a seed fixes the order of all events. A killed process is n
 SIGKILL, none of its ``finally`` blocks runs.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The system calls that Python offers only through ctypes: inotify and prctl."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import selectors

@@ -4,8 +4,6 @@ A package's variables are found by their form, so no list has to follow its code
 after the import, locks, objects of its own classes, class variables, and names that are declared ``global``.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Virtual TCP and selectors. Connections retransmit, time out and are reset, but are never full."""
 
-from __future__ import annotations
-
 import errno
 import math
 import selectors

@@ -1,7 +1,5 @@
 """Starts virtual processes. Python is their only program, and it exits in the same order as the real one."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """The few files of /proc that a virtual process sees. All others, and those of /sys, are missing."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

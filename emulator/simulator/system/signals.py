@@ -1,7 +1,5 @@
 """Delivers signals to virtual processes, and ends them."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

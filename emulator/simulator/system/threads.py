@@ -1,7 +1,5 @@
 """Virtual clocks, threads, locks and queues. Python builds its events, futures and pools from these."""
 
-from __future__ import annotations
-
 import queue
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Gives each virtual process its own state of torch, and stands in for gloo, whose sockets are native."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import random

@@ -9,8 +9,6 @@ again here. A watch loses nothing: missed changes are delivered when the replica
 the newest for each record, lease and the head, which bounds the backlog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 

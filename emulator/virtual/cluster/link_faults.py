@@ -13,8 +13,6 @@ Faults are evaluated when a message is sent, so add each no later than its start
 number of the message on the link) decides at which messages a lossy link breaks.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable

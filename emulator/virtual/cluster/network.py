@@ -16,8 +16,6 @@ An arrival time depends only on the sender's messages and on the faults, so each
 own ranks. Faults are modelled in ``link_faults.py``, which costs no time while there are none.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Invalid values raise a one-line ConfigError (ScheduleError for a fault file) wit
 ``settings_file.py`` reads settings from a file.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -415,7 +413,7 @@ def memory_available() -> int:
     available = int(psutil.virtual_memory().available)
     try:
         return min(available, int(CGROUP_LIMIT.read_text()))
-    except (OSError, ValueError):  # no such limit here, or "max"
+    except OSError, ValueError:  # no such limit here, or "max"
         return available
 
 

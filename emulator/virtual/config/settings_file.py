@@ -3,8 +3,6 @@
 The settings that a run directory keeps can be read again as such a file.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """The storage of checkpoints: a shard for each position, with the checksum that it was written with."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ftruntime.protocol.head import Written

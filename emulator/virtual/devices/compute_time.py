@@ -1,7 +1,5 @@
 """How long a mock GPU computes: a model of time, and streams that run their work in order."""
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A document depends only on (seed, stream, index) and on the installed version of
 the process, the order of calls, or Python's hash seed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 from collections.abc import Callable, Sequence

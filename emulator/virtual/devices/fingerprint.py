@@ -10,8 +10,6 @@ schedule. Hangs are modelled by the driver. ``tensor`` fidelity (``tensor.py``) 
 the section "content".
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from operator import mul

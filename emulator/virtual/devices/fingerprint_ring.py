@@ -11,8 +11,6 @@ Weights have 30 bits, which is one digit of a Python integer, so multiplying by 
 full 64-bit product. All ranks with the same index in their rings share the lookup tables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from operator import mul

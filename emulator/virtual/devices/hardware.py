@@ -1,7 +1,5 @@
 """Settings of the emulated hardware: sizes and speeds of network, devices and hosts."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

@@ -4,8 +4,6 @@ Memory is counted when a whole buffer is allocated or freed, a few times a step,
 ranks of a job have the same sizes (``hardware.MemoryConfig``), so a rank keeps only a GPU and a host total.
 """
 
-from __future__ import annotations
-
 
 class OutOfMemory(Exception):
     """Raised for an allocation beyond the limit. As on a real device, the allocation changes nothing.

@@ -8,8 +8,6 @@ States and chunks are never changed in place: a snapshot, a chunk in flight and 
 share memory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ concatenated once, on demand. Tensors that were sent or received are never chang
 in flight may be a view of the sender's gradient.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import lru_cache

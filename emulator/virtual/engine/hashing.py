@@ -4,8 +4,6 @@
 state can be recovered from its hash.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 MASK: Final = (1 << 64) - 1

@@ -15,8 +15,6 @@ equal arrivals costs one heap operation, and an event costs no tuple: 0.11 us he
 tuple for each. Handlers should be bound methods made once per rank and kept, not made anew for each event.
 """
 
-from __future__ import annotations
-
 import gc
 import heapq
 import math

@@ -1,7 +1,5 @@
 """Injects device faults: failure, lack of memory, slowness, and corrupt states or gradients."""
 
-from __future__ import annotations
-
 from faultinject import vocabulary as v
 from faultinject.spares import broken_gpus
 

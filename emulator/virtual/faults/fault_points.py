@@ -5,8 +5,6 @@ a marker (``Reached``) is inserted before the matching effect. A fault that hits
 injected at the marker. Other faults are sent to the hosts as a command, and take effect after its latency.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Injects scheduled faults into an emulated job and logs them. ``kinds.py`` has each kind's handler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeAlias
 

@@ -1,7 +1,5 @@
 """Maps each kind of fault to the function that injects it into an emulated job."""
 
-from __future__ import annotations
-
 from . import devices, network, operation, processes, store, transfer
 from .injector import Effects
 

@@ -1,8 +1,6 @@
 """Defines the marker that says a rank has reached a fault injection point. It is a msgspec Struct, which the
 compiled module ``fault_points`` cannot contain."""
 
-from __future__ import annotations
-
 from ftruntime.protocol import effects as f
 
 

@@ -1,7 +1,5 @@
 """Injects network faults: outages, loss, delay, duplicates and low bandwidth (``cluster/link_faults.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

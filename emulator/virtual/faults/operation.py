@@ -1,7 +1,5 @@
 """Injects launcher faults and operator actions."""
 
-from __future__ import annotations
-
 from faultinject import vocabulary as v
 
 from .injector import Effects, Injector

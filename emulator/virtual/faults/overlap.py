@@ -1,7 +1,5 @@
 """Tracks faults that act on one target at the same time, so that the end of one leaves the others on."""
 
-from __future__ import annotations
-
 import math
 
 

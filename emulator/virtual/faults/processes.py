@@ -1,7 +1,5 @@
 """Injects process faults: crashes, hangs, pauses and wrong clocks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from faultinject import vocabulary as v

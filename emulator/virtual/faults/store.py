@@ -1,7 +1,5 @@
 """Injects faults of the consensus store, which ``emulator/virtual/cluster/consensus_store.py`` implements."""
 
-from __future__ import annotations
-
 from faultinject import vocabulary as v
 from ftruntime.protocol.store import Cas
 

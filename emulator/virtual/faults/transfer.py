@@ -1,7 +1,5 @@
 """Injects faults into gradient chunks, state transfers, donors, checkpoints and data loading."""
 
-from __future__ import annotations
-
 import math
 
 from faultinject import vocabulary as v

@@ -5,8 +5,6 @@ step. Every message has a latency, which lets parallel workers run ahead of each
 applies within one process, so that the trace does not depend on the number of workers.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from faultinject import AnyFault

@@ -3,8 +3,6 @@
 A healthy process has none. ``process_faults.py`` implements the effects.
 """
 
-from __future__ import annotations
-
 import math
 
 

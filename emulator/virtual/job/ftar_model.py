@@ -5,8 +5,6 @@ a round for good when it finishes, fails or is given up. It does no I/O, so the 
 share it, and carry out its effects like those of the protocol's ring.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from ftruntime.protocol import effects as f

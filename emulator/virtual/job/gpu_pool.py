@@ -14,8 +14,6 @@ would lack more than half of its GPUs waits. Assumptions: speed rises with the s
 repair does not stop the other GPUs of the host.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from functools import lru_cache

@@ -4,8 +4,6 @@ Hosts know what happens on them and nothing else; when a replica starts or ends 
 and comes as a command (``commands.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ job-wide events and decides when the run is over. Leaders report their phase to 
 the hosts (``commands.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """The interfaces by which the parts of a job use each other. ``Emulation`` implements ``EmulatedJob``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol
 

@@ -5,8 +5,6 @@ The real launcher's ``Supervisor`` decides whether a replica is stuck, whether a
 whether the job is given up. With ``restart_rules`` below 2 it has the limits of ``--tries 0``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -1,7 +1,5 @@
 """Turns failed, refused and reopened connections to other replicas into protocol events."""
 
-from __future__ import annotations
-
 import math
 
 from ftruntime.protocol import effects as f

@@ -1,7 +1,5 @@
 """Launcher faults, and operator actions: removing, adding and reconfiguring replicas."""
 
-from __future__ import annotations
-
 from ftruntime.launch.rules.supervisor import Ended
 from ftruntime.protocol.ids import Address, Position, Replica
 

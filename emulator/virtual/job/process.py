@@ -4,8 +4,6 @@ This driver only executes effects. Device completions, messages and timers reach
 entries about a device record what the device actually did.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Final

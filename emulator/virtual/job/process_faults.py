@@ -4,8 +4,6 @@ In a healthy process ``Process.faults`` is None. A process with faults is always
 (``lockstep.py``), and prevents changing the set of ranks that are run (``refold.py``).
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

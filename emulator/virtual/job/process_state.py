@@ -4,8 +4,6 @@
 ``Emulation`` implements ``JobOfProcess``.
 """
 
-from __future__ import annotations
-
 import abc
 from collections import deque
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Resends, in order, the messages lost on a faulty link within a replica, until the connection is reset."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -1,7 +1,5 @@
 """One emulated rank's buffers and link for a round of FTAR, laid out for the hot path."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple

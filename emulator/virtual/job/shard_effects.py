@@ -1,7 +1,5 @@
 """Carries out the protocol's requests to restore, install, checksum and save a rank's shard."""
 
-from __future__ import annotations
-
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol.proof import Result, packed_sketch

@@ -4,8 +4,6 @@
 shrink or grow now.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Each replica's phases as spans for a trace viewer, derived from its leader's reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ftruntime.protocol.ids import Replica

@@ -5,8 +5,6 @@ every broken host while any building has a spare, so a replica can come to span 
 the replica here, because the network within a replica is not modelled.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Mapping
 

@@ -25,8 +25,6 @@ not count as lost.
 A shrunk replica counts in proportion to its samples. Its expected time follows from its lower speed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median

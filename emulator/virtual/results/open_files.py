@@ -4,8 +4,6 @@ The error cannot be caught later: gloo accepts connections in its own thread, an
 fails.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -6,8 +6,6 @@ different rows, because spans in one row must not overlap. Times are virtual, in
 Event Format", the JSON object form with complete (X), instant (i) and metadata (M) events.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

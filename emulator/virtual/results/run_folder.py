@@ -10,8 +10,6 @@ error.txt            only if the emulation itself failed: the traceback
 Every file but the log is written atomically, by renaming a temporary file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterable

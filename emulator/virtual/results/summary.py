@@ -1,7 +1,5 @@
 """The summary of a run: as JSON (summary.json, ``--json``) and as a table."""
 
-from __future__ import annotations
-
 import resource
 import sys
 from collections.abc import Mapping, Sequence

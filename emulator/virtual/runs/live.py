@@ -1,7 +1,5 @@
 """A run that can be followed on a page while it goes on (``fthsdp emulate --serve``)."""
 
-from __future__ import annotations
-
 from ftruntime.observe.serve import LivePage
 
 from .progress import Progress, Running

@@ -3,8 +3,6 @@
 Nothing here writes to standard output, which belongs to the result.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

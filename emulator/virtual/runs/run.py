@@ -3,8 +3,6 @@
 Partial results are written if Ctrl-C or a failure of the emulator ends the run early.
 """
 
-from __future__ import annotations
-
 import time
 import traceback
 from collections.abc import Callable
@@ -190,7 +188,7 @@ def drive(emulation: Any, log: EventLog, progress: Progress, team: Crew | None =
                 emulation.run(progress.update)
         except KeyboardInterrupt:
             interrupted = True
-        except (LogError, Widen, WorkersError):
+        except LogError, Widen, WorkersError:
             raise
         except Exception:
             error = traceback.format_exc()

@@ -7,8 +7,6 @@ recovery, new representatives are chosen (``refold.py``). If faults come too fas
 grouped position, the run restarts from the beginning with twice the window.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any
 

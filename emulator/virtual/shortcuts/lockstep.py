@@ -12,8 +12,6 @@ ranks in each would cost more than their events. Code that touches a rank from o
 call ``LockStep.settle``, which performs the pending copy.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, NamedTuple
 

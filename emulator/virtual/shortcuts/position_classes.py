@@ -6,8 +6,6 @@ children in each class. This is colour refinement, which on a tree needs only on
 positions of a class send and receive the same messages, so one is run and counted for all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from functools import cached_property
 from typing import NamedTuple

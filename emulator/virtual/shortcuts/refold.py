@@ -9,8 +9,6 @@ representative's. That state is equal in all replicas, but differs from what a r
 position that is no longer needed is dropped, since its representative is equivalent.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from ftruntime.protocol import events as e

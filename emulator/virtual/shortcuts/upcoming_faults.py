@@ -1,7 +1,5 @@
 """Looks ahead at upcoming faults, so that their target ranks can be emulated individually in time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 No process outlives a run. The other workers exit when they lose worker 0, and are killed if they do not.
 """
 
-from __future__ import annotations
-
 import hashlib
 import multiprocessing
 import os

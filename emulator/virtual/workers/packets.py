@@ -3,8 +3,6 @@
 A message is encoded once, however many ranks receive it, and decoded into one shared object.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds a free port for a server that has not started yet."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import socket

@@ -5,8 +5,6 @@ in a replica's tree cross between workers. Whole subtrees go to one worker, so t
 cut; position 0, with the leaders, is worker 0's.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterator

@@ -14,8 +14,6 @@ knows the round's outcome, a yes vote affects the other workers only through the
 later. So workers need not wait for each other's votes, and all reach the end of a round together.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple

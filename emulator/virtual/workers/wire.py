@@ -4,8 +4,6 @@ A wait ends only at the process group's timeout, and a lost peer makes the pendi
 are reported in one line that names the worker.
 """
 
-from __future__ import annotations
-
 import datetime
 import errno
 import os

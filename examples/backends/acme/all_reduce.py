@@ -1,7 +1,5 @@
 """An all-reduce through files, for replicas on one host: ``FTHSDP_SUMS=files``. Slow, short and correct."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

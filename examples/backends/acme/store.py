@@ -1,7 +1,5 @@
 """A consensus store in a SQLite file, for jobs on one host: ``FTHSDP_STORE=sqlite:///tmp/job.db``."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import threading

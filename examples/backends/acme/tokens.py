@@ -1,7 +1,5 @@
 """A sample source over a memory-mapped file of uint16 tokens."""
 
-from __future__ import annotations
-
 import numpy as np
 
 

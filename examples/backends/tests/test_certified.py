@@ -1,7 +1,5 @@
 """In a copy of this package: pip install . && pytest --certified"""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import numpy as np

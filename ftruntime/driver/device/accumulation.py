@@ -5,8 +5,6 @@ loop computes only those, as an ordinary ``Work``, and their gradients are added
 attempt has its own buffers, because transfers of the failed round may still read the previous ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from typing import Any
 

@@ -1,8 +1,6 @@
 """Compares two computations of one step, to find a transient error before its gradient is sent
 (docs/train.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

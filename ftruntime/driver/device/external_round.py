@@ -1,7 +1,5 @@
 """Holds the result buffers of a round that an all-reduce back end, such as FTAR or NCCL, reduces."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from concurrent.futures import Future, wait
 from typing import Any

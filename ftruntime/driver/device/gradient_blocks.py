@@ -4,8 +4,6 @@ A GPU then holds no more gradients during the forward pass than a plain loop doe
 steps at once.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Has the training thread compute gradients, and reports their buckets in order on the control thread."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

@@ -1,7 +1,5 @@
 """Defines ``RankDevice``, which bundles a rank's state, gradients, all-reduce results and snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ftruntime.driver.compute_memory import ComputeMemory

@@ -4,8 +4,6 @@ Methods are called on the control thread. The training thread carries out the ch
 read the state on background threads, and a change waits for those that are under way.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import zlib

@@ -1,7 +1,5 @@
 """Checksums the gradients of a microbatch that is computed again to check another replica (docs/train.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

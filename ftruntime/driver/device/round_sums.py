@@ -1,8 +1,6 @@
 """Holds a rank's all-reduced gradients for each round, until the optimizer applies them or the round
 fails."""
 
-from __future__ import annotations
-
 import math
 import mmap
 from collections.abc import Callable, Sequence

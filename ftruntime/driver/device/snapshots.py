@@ -1,8 +1,6 @@
 """Holds whole states in host memory: snapshots that others fetch, and states that this rank is fetching. A
 state is fetched in pieces called *ranges*, which are *staged* (kept aside) until the state is installed."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -4,8 +4,6 @@ If a donor is slow, a second one may send the same range at the same time. Each 
 receive buffer, so that late bytes cannot overwrite a range whose checksum was already verified (!).
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any

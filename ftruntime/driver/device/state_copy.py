@@ -1,8 +1,6 @@
 """Copies a rank's state to host memory one *view* (a part of ``Trainee.state``) at a time. The optimizer step
 can change the views that are copied, and so need not wait for the whole copy."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Callable, Sequence

@@ -15,8 +15,6 @@ Freeing needs no event. The update reads the buffers on the loop's stream. The a
 to the host refer to them until the host has seen their kernels end.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from typing import Any

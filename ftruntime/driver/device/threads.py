@@ -1,7 +1,5 @@
 """Creates a rank's background threads: one each for copies, norms and so on, so that none blocks another."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any

@@ -15,8 +15,6 @@ A save that is not stuck aborts nothing, so a script that catches its exception 
 Nor does a replica that only seems to hang, if the abort is known to spoil its state: its wait may yet end.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from typing import Final

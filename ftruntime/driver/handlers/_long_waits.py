@@ -1,7 +1,5 @@
 """Says once that the job waits for the all-reduce for over a tenth of its step, and why."""
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median
 from typing import Final

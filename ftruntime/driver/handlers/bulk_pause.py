@@ -8,8 +8,6 @@ A pause begins shortly before the last gradient is expected, so that data in fli
 gradient is ready sooner, the pause begins then. It ends just after the next step starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The objects that all handlers of one driver share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

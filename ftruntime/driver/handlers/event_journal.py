@@ -1,7 +1,5 @@
 """Writes a rank's journal: the log of computations and state changes that the checker verifies (design 4)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

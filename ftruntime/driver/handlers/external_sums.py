@@ -4,8 +4,6 @@ A thread of its own calls the back end. So neither the control thread nor the tr
 and a round is summed while its later gradients are still computed.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

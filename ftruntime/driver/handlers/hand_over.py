@@ -8,8 +8,6 @@ save advances. It ends as soon as the save needs what cannot come. A save after 
 because only the scheduler knows how long it waits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from concurrent.futures import Future, wait

@@ -6,8 +6,6 @@ up. The leader picks the culprits (``observe/holdup.py``) and sends them down to
 rank exits first must name them to the launcher.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Final

@@ -9,8 +9,6 @@ If a read fails, is slow or has a wrong checksum, the catcher repeats the reques
 donor sends over TCP for the rest of the fetch. The protocol sees only the range that arrives.
 """
 
-from __future__ import annotations
-
 import atexit
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Carries out the device work of a round: the gradients, their norm after the all-reduce, and the update."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_right
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Finds slow ranks in a one-replica job by sampling the training thread's stack (``observe/slow_ranks``)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Final

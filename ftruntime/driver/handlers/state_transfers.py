@@ -1,8 +1,6 @@
 """Transfers a rank's whole state: to and from other replicas, and to and from checkpoints. A state travels in
 pieces called *ranges*, and is *staged* (kept aside) until it is installed as the rank's state."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from ftruntime.checkpoints.deadline import JOIN_S

@@ -3,8 +3,6 @@
 Only leaders stay connected to it. Endpoints of ranks are relayed along the tree (``relay``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple

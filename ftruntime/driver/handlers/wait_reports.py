@@ -3,8 +3,6 @@
 A registered rank waits for its store without a limit, because it may hold the only copy of the state.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -6,8 +6,6 @@ notice    another rank of the replica has got SIGTERM, and the leader acts as if
 rebuild   the store lost its data, and some replica will never report its head: continue without it
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -9,8 +9,6 @@ The same connections carry the activity reports that find a hung rank (``handler
 agreement to abort the replica's collectives (``handlers/_blocked_save.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ Processes of one replica start at different times: minutes apart when thousands 
 that registered alone would treat ranks that are still starting as hung, and end its replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from ftruntime.protocol.ids import Position, Replica

@@ -5,8 +5,6 @@ within one. UCX takes the memory of ``cudaMallocAsync`` for managed, and silentl
 So this memory comes from the driver itself, and torch's statistics do not count it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import weakref

@@ -1,7 +1,5 @@
 """Calls the CUDA driver for what torch does not offer, and refuses systems on which FTAR cannot run."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

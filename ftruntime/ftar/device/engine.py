@@ -12,8 +12,6 @@ CUDA loads code and frees memory only while no kernel runs. So on a GPU a kernel
 work, as when other members still compute, and ``feed`` launches it again.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_right
 from collections import deque

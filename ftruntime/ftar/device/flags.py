@@ -19,8 +19,6 @@ Nothing the host writes may be changed by an atomic operation of the kernel: ove
 a write, and could undo what the host wrote in between. So the kernel loads those words, and stores its own.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any, Final
 

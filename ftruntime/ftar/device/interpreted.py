@@ -6,8 +6,6 @@ patch is permanent, the kernel gets the tensors directly, and each thread runs o
 only on internals of the pinned version of Triton.
 """
 
-from __future__ import annotations
-
 import inspect
 import threading
 from typing import Any

@@ -4,8 +4,6 @@ Any CUDA call can block while another thread loads a kernel or synchronises the 
 chunks, answer neighbours and abort a round must go on meanwhile. On a CPU no thread is needed.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

@@ -3,8 +3,6 @@
 It reads the same queue and flags as ``kernels.reduce_bucket``, and its results are bitwise equal.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

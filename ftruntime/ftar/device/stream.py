@@ -1,7 +1,5 @@
 """The streams on which kernels run: a CUDA stream, or threads that run the blocks of interpreted kernels."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

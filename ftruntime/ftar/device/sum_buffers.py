@@ -5,8 +5,6 @@ A buffer holds all buckets of a round and is registered once. It is free again w
 holding a view is enough to keep it out of use while a late write may still land there.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Sequence

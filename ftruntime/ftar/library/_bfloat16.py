@@ -5,8 +5,6 @@ bfloat16 values lie in the first half of the bucket. Each piece is as long as al
 only where those were. Only the first piece overlaps itself, and passes through a small copy.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

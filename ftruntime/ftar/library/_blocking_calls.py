@@ -4,8 +4,6 @@ torch waits inside the calls that connect a group or ask a store, and nothing ca
 whose host or queue pair has died sends no reset, so such a call lasts until its own timeout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import time

@@ -1,7 +1,5 @@
 """Keeps a collective off the GPU if it would wait there for the rest of another member's step."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from ftruntime.ftar.waiting import Failure, await_gradient, check_given_up

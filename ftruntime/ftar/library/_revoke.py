@@ -4,8 +4,6 @@ The group of torch 2.16 needs that before its ``abort``. That method first joins
 be blocked in CUDA, and then frees the communicator even if another thread is polling it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -8,8 +8,6 @@ belongs to a thread that allocates nothing, and that calls CUDA only after the d
 thread needs the GIL, which ``torch.accelerator.empty_cache`` keeps while it waits.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -9,8 +9,6 @@ skips its copies but advances its counters, so it can complete the collectives o
 It could complete a barrier in the same way. Since all have the result, no crash loses a committed step.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

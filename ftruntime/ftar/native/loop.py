@@ -1,7 +1,5 @@
 """The Python side of ``native_loop.cpp``: builds it, and passes it memory and rounds (ftar/README.md)."""
 
-from __future__ import annotations
-
 import ctypes
 import enum
 import functools

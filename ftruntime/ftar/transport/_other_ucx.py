@@ -5,8 +5,6 @@ wheel's would use a mix of both, load none of its modules for NICs and GPUs, and
 ``RTLD_DEEPBIND`` makes a library look in its own dependencies first.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import tempfile

@@ -9,8 +9,6 @@ Observed behaviour of that plug-in in nixl 1.5.1, and how it is handled:
 * An agent can know 255 peers in its life. A rank that has met nearly as many restarts.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

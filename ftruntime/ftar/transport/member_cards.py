@@ -1,8 +1,6 @@
 """Defines a member's *card*: the connection details that it publishes, so that other members can reach it and
 can tell when its process has ended."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

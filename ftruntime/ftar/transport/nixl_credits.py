@@ -5,8 +5,6 @@ member has a *cell* for each replica, which only that replica writes. It holds t
 consumed chunks in one word, which is written atomically.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import torch

@@ -13,8 +13,6 @@ Observed behaviour of nixl 1.5.1 with its UCX back end, and how it is handled (s
 * A connection that broke once refuses all later reads. So a reader forgets that peer too, and connects again.
 """
 
-from __future__ import annotations
-
 import math
 import queue
 import time

@@ -17,8 +17,6 @@ Observed behaviour of nixl 1.5.1 with its UCX back end, and how it is handled (s
 * nixl crashes at interpreter exit unless its resources were released in order: see ``close``.
 """
 
-from __future__ import annotations
-
 import importlib
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Configures UCX, which carries nixl's writes, and finds out which transports it has on this host."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re
@@ -199,7 +197,7 @@ def _kind_of(port: str) -> _PortKind:
     try:
         rate, layer = ((folder / name).read_text(encoding="utf-8") for name in ("rate", "link_layer"))
         return _PortKind(float(rate.partition(" ")[0]), layer.strip() == "InfiniBand")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return _PortKind(0.0, False)
 
 

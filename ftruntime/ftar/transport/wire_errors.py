@@ -3,8 +3,6 @@
 An unknown status counts as a lost peer: the round fails, so no doubtful result is used (design 3.4).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ftruntime.protocol.errors import ErrorClass

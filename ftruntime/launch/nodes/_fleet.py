@@ -1,7 +1,5 @@
 """Holds which nodes are connected, and which ranks each runs. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final

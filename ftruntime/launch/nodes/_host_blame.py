@@ -1,8 +1,6 @@
 """Names the hosts of nodes, and records failures against them, so that spares replace them. It also takes
 that blame back."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -16,8 +16,6 @@
 Giving up a rank that still lives is safe, because the next life of its replica fences it (design 3.2).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Decides which nodes a replica gets, and from where spares copy compile caches. It does no I/O."""
 
-from __future__ import annotations
-
 import functools
 import heapq
 import itertools

@@ -4,8 +4,6 @@ Each report has the node's whole state, and a launcher may get twelve thousand a
 change in every second come last, so most reports begin with the same bytes as the one before.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,8 +5,6 @@ The spare asks for a listing, and then for the files that it lacks, piece by pie
 moment: each file appears whole, and none is replaced. The disk is only touched off the node's loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import os

@@ -10,8 +10,6 @@
 Each host with a failure has one file. The launcher and ``fthsdp tell`` both write them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from functools import partial

@@ -4,8 +4,6 @@ Ranks end with this process. They do not end with the launcher: a restarted laun
 of a later term (``launch/terms.py``) cannot, so they save and exit when this node meets one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

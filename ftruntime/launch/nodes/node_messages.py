@@ -1,8 +1,6 @@
 """Messages between a launcher and its nodes. Each carries the sender's whole state, so a lost message is made
 up for by the next one."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

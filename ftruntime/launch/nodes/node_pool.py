@@ -11,8 +11,6 @@ liveness and blame decide.
     a life that was given up trains on    it gets SIGTERM, and saves what only it holds
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

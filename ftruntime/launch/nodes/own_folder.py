@@ -3,8 +3,6 @@
 Of those files the launcher needs only the job's configuration, which the node sends in its reports.
 """
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Hears which nodes still run the ranks of an earlier launcher, before a new one chooses its checkpoint."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ The search of the script's source (``program.py``) ends the preloading at each c
 one inside an installed package's function. This compares the values themselves, at the script's own import.
 """
 
-from __future__ import annotations
-
 import builtins
 import os
 import sys

@@ -8,8 +8,6 @@ This file is also the program of the janitor, which ends all marked processes wh
 it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

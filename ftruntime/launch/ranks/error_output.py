@@ -4,8 +4,6 @@ Each child writes to a file, not to a pipe: it never waits for a busy launcher, 
 The files are on a shared file system, so they are read only after a child has written.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import math

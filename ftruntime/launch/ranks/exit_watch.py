@@ -18,8 +18,6 @@ that waits for a slow rank and goes on. Such a rank shows its error, but no wait
 failure when the limit for a hang has ended the replica.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import multiprocessing

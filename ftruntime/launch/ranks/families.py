@@ -1,7 +1,5 @@
 """Tracks the rank processes on this machine and all their descendants, so that none is left running."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

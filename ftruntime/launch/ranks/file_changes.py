@@ -1,7 +1,5 @@
 """Tells a loop when processes on this host have written to files, so that it need not poll them."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -4,8 +4,6 @@ It uses the mechanism of ``forks.py``: each fork is a child of the client, leads
 client. A fork cannot change the hash seed, so there is one server per seed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

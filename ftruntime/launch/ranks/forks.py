@@ -5,8 +5,6 @@ becomes the parent and can wait for the process. For ranks, the server is ``warm
 it is ``fork_server.py``.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes
@@ -124,7 +122,7 @@ def serve_forks(
                 connection.send(answer(request))
             stderr = recv_handle(connection)
             descriptors = tuple(recv_handle(connection) for _ in request.descriptors)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             os._exit(0)
         # Or the first fork that ends would delete the temporary folders of all.
         for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]

@@ -13,8 +13,6 @@ Trackers, progress bars and monitors go on beside a hang, so what counts depends
     a rank's other threads                       ``RANK_BYTES_PER_S``, in a job of one replica
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs a site's own check of this host, without blocking the node's loop (docs/cluster.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -3,8 +3,6 @@
 This module imports neither torch nor numpy, because a script may set variables before it does.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Runs ranks on this machine, for a launcher without nodes and for each node."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

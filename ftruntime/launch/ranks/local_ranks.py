@@ -1,7 +1,5 @@
 """Describes a job's ranks: their command, and the environment that tells each one who it is."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Finds where this host stands in the network, and which cores are nearest to each of its GPUs."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
@@ -82,7 +80,7 @@ def gpu_cores(variables: Mapping[str, str] = os.environ) -> list[set[int]]:
             # nvidia-smi writes the PCI domain with eight digits, and Linux with four.
             listed = (PCI_DEVICES / bus[-12:].lower() / "local_cpulist").read_text()
             cores.append(_parse_cores(listed) & os.sched_getaffinity(0))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return cores if all(cores) else []
 

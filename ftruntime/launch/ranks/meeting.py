@@ -4,8 +4,6 @@ does.
 Otherwise rank 0 would serve one to anybody, on every interface. Torch is imported when a rank connects.
 """
 
-from __future__ import annotations
-
 import threading
 
 from ftruntime.observe import say

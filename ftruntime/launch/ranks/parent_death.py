@@ -4,8 +4,6 @@ The setting survives ``exec``, so this file runs first and then executes the pro
 and exec is not safe in a process with threads.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -1,7 +1,5 @@
 """Opens a pidfd: a file descriptor that becomes readable when a process has ended."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from typing import Final

@@ -1,7 +1,5 @@
 """Watches and ends the processes of this machine."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

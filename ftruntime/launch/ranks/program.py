@@ -4,8 +4,6 @@ A library may be imported ahead of the program only if that makes no difference.
 they are imported, so the search ends where the program changes its environment or ``sys.path``.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import functools
@@ -122,7 +120,7 @@ class LibraryImports:
         try:
             stat = os.stat(file)
             nodes = _imports_and_changes(file, (stat.st_mtime_ns, stat.st_size))
-        except (OSError, SyntaxError, ValueError, RecursionError):  # the program will report it
+        except OSError, SyntaxError, ValueError, RecursionError:  # the program will report it
             self._stop(f"{file} cannot be read")
             return
         self.complete = self._own_files <= MOST_FILES

@@ -1,7 +1,5 @@
 """Turns termination signals from users, terminals and schedulers into a graceful stop (docs/cluster.md)."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Collection
 from typing import Final

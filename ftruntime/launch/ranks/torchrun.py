@@ -1,7 +1,5 @@
 """Gives ranks what a torchrun line asks for: its variables, its log files and its error file."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

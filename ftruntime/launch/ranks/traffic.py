@@ -1,7 +1,5 @@
 """Measures the data that processes move, since an upload or a copy can work for long with almost no CPU."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

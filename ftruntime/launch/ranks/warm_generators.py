@@ -5,8 +5,6 @@ shared its state would read each other's files. A generator that its library has
 it is the same in every new process too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import random

@@ -5,8 +5,6 @@ that it has imported with those on disk. If anything has changed, a new one take
 libraries cannot be imported ahead gets ordinary new processes. Nothing here blocks the loop for an import.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import os
@@ -198,7 +196,7 @@ class WarmRanks:
         assert self._server is not None
         try:
             answer = self._server[1].recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             answer = False
         self._answered(answer)
 

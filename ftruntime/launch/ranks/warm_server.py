@@ -5,8 +5,6 @@ something that a fork must not inherit: an initialised GPU driver, a thread, or 
 differs between ranks.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -10,8 +10,6 @@ replica for taking too long, as that of the full limit does when a handler hangs
 ``join_deadline.py`` for a script without a Trainer.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ftruntime.health.failure_causes import FailureCause, Limit

@@ -17,8 +17,6 @@ hang where ranks wait for a device or a collective. There an early end counts on
 same long wait, so that no number of such faults slows the end of the next.
 """
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass, field
 from typing import Final

@@ -13,8 +13,6 @@ The rank that exits first has often only waited for another, so the order of exi
     all ranks left to be restarted                nobody
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterable, Mapping
 

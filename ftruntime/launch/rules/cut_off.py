@@ -5,8 +5,6 @@ A dead switch, or a dead NIC at the only replica that trains, looks the same fro
 only while at least half of the replicas train, and its blame is withdrawn if the spares do no better.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Set

@@ -4,8 +4,6 @@ A life is diagnosed twice. Its first exits decide at once whether it is restarte
 are sought only when all ranks are gone, because the culprit is often one that the launcher had to kill.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Mapping

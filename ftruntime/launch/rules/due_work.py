@@ -11,8 +11,6 @@ ends in it, or was left out before it, unless some replica finishes it later, as
     otherwise, or its replica was killed                           the last line names the step
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ftruntime.health.heartbeat import DueSteps

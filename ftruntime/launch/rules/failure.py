@@ -13,8 +13,6 @@ UNREADY     it could not join yet, or not while shrunk  ``max_restarts``, and ``
 FAILURE     anything else, which may be the job's own   ``max_restarts`` and ``tries``
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Literal, NamedTuple

@@ -19,8 +19,6 @@ open until the replica has had no other for ``patience_s``.
 A script without a Trainer gets past its failures with a higher optimizer step, or a newer checkpoint.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from typing import Final

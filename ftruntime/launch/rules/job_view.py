@@ -1,7 +1,5 @@
 """Holds what a launcher knows about its job, for all of its parts that decide or report. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final

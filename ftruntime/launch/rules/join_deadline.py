@@ -17,8 +17,6 @@ a script without a Trainer, which never joins, the doubling begins anew with a h
 others have finished, it ends at twice the longest start, or all hosts could idle as long as they trained.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

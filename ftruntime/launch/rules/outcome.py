@@ -1,7 +1,5 @@
 """Judges a launch that has ended: its exit status, its record and its last lines. It does no I/O."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Mapping

@@ -10,8 +10,6 @@ The rules, the strongest first:
 4. A new replica goes where most hosts are free, which leaves spares in every domain.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ resumes, the ranks of each restart check that first (``resume_check.py``). An ex
 itself without a new checkpoint ends the job, since each further start would cost a whole training.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ftruntime.health.step_count import Earlier, StepCount

@@ -1,7 +1,5 @@
 """Counts the failures of one process, to decide how soon it is restarted and when it is given up."""
 
-from __future__ import annotations
-
 from typing import Final
 
 QUICK_S: Final = 30.0  # a life that ends sooner counts as short

@@ -23,8 +23,6 @@ row at its start (``restart_policy.py``) unless another replica shows that the s
 ``failure.py`` lists which ends count. Once the job is ending, none does, and nothing is started.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Collection, Iterable

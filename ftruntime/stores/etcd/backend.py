@@ -1,7 +1,5 @@
 """The etcd ``Backend`` for ``ftruntime.stores.threaded``: one channel for requests, one for the watch."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Encodes and decodes a job's values in etcd. Each has a *seal*: a MAC that is keyed by the job's token."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Reads the past changes of a job's head, records and leases, as far as etcd has kept them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing

@@ -10,8 +10,6 @@
 Numbers have eight digits, so that keys sort numerically.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 

@@ -4,8 +4,6 @@ Only aetcd's messages and stubs are used, over blocking channels. Its own client
 its watch neither resumes after a break nor reports the revision that it has reached.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final

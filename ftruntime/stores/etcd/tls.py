@@ -1,7 +1,5 @@
 """TLS for etcd, configured by the variables that etcdctl reads."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ A member's write succeeds only if no key of a later incarnation exists, which fe
 compare-and-set must first know the old head, for its etcd revision and to find the incarnations being added.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final, NamedTuple
 

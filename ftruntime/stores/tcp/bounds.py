@@ -5,8 +5,6 @@ limits the wait for a key, but the client still waits for the server's reply as 
 (!).
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

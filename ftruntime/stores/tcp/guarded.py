@@ -4,8 +4,6 @@ The server itself listens on loopback. If the kernel supports TCP signatures (RF
 machine's other users from connecting to it. The signing key never leaves this process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import secrets

@@ -1,7 +1,5 @@
 """Connects to a TCPStore, with a bound on each wait."""
 
-from __future__ import annotations
-
 import socket
 from datetime import timedelta
 from typing import Any, Final

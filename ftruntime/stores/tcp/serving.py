@@ -1,7 +1,5 @@
 """Serves a TCPStore on a given address. By default torch listens on every interface."""
 
-from __future__ import annotations
-
 import socket
 from datetime import timedelta
 from typing import Any, Final

@@ -7,8 +7,6 @@ The step is late, since a penalty may vanish at the initial weights or be switch
 a ``break``, so a job takes such a step at growing distances, and holds its weights in host memory until then.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final

@@ -4,8 +4,6 @@ Each rank has a file. It holds the state's lineage, a table with a ``_Place`` fo
 and the bytes of those views that no lower rank has too. So the ranks together keep one copy of the weights.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 

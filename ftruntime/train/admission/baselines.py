@@ -1,7 +1,5 @@
 """Decides whether one rank's warm-up agrees with what other new processes have computed. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

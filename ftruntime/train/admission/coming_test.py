@@ -1,7 +1,5 @@
 """Foresees whether a starting replica must compute gradients while it catches up, to be admitted."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from ftruntime.protocol.ids import MemberId

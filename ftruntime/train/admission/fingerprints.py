@@ -4,8 +4,6 @@ A collective spreads one GPU's error to other ranks. So there is a fingerprint f
 the first stage that differs shows where the error began.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Generator
 from typing import Any, Final

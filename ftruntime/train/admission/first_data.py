@@ -1,8 +1,6 @@
 """Ends a new job at its start if its replicas have different data, as from an unseeded ``torch.randn``, or
 if their datasets' own generators draw the same numbers."""
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from pathlib import Path

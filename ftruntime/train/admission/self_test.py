@@ -6,8 +6,6 @@ start is compared with the files of replicas that train: before it joins if the 
 otherwise before its first step, when the replicas that start with it have written theirs.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ that the checkpoint lacks keep the script's values. It happens only where a new 
 one run have one structure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 

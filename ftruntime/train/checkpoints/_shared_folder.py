@@ -1,7 +1,5 @@
 """Checks that all hosts of a job write their checkpoints into the same folder (checkpoints/README.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

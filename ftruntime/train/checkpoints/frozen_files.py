@@ -1,7 +1,5 @@
 """Writes a rank's unchanged frozen parameters into data files of their own, which its checkpoints share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path

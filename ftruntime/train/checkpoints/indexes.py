@@ -6,8 +6,6 @@ indexes only its own file. To restore its state, it needs no other index unless 
 (``shard_search.py``).
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterable
 from pathlib import Path

@@ -13,8 +13,6 @@ a process that finds its own marker belongs to a new job, and continues with N +
 any of this, because the store admits only replicas with equal states.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import threading
@@ -216,7 +214,7 @@ def is_stored(me: Environment, shelf: TorchShelf) -> bool:
         return at_first_rank(
             me.position, lambda: within(JOIN_S, lambda: is_published(shelf.folder / INITIAL))
         )
-    except (OSError, BadCheckpoint):
+    except OSError, BadCheckpoint:
         return False
 
 

@@ -5,8 +5,6 @@ The result is a whole checkpoint, which outlives the original. Only the files of
 they name their checkpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads tensors from a checkpoint of torch.distributed.checkpoint, and verifies each byte before its use."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import pickle
@@ -79,7 +77,7 @@ class CheckpointReader:
                 self._first = read_sums(self._folder, 0)
                 is_numbered = NUMBER in self._first.files  # the first release wrote none
                 number = self._content(NUMBER, 0) if is_numbered else b""
-            except (OSError, BadCheckpoint):
+            except OSError, BadCheckpoint:
                 check_format(self._folder)  # a newer format may have other checksums
                 raise
             if is_numbered and (why := refusal_of_json(number, FORMAT)):

@@ -4,8 +4,6 @@ Each rank reads what it needs itself. Checks that cover all *stored* ranks, thos
 are divided among the present ranks: each takes a range of stored ranks, its *share*.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator
 from functools import partial

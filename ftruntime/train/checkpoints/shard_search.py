@@ -5,8 +5,6 @@ does not grow with the ranks. The layout only suggests where to look first. The 
 must cover the local shards completely, because uncovered elements would silently keep their old values (!).
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@
 whatever reads such checkpoints reads these.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any

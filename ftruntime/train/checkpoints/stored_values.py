@@ -1,8 +1,6 @@
 """Lets an adapter read the values that it stored in a job's state, before it builds its loader and
 schedule."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 
@@ -42,7 +40,7 @@ def _script_to_continue(restarts: Restarts) -> list[dict[str, str]]:
     try:
         path = restarts.look().checkpoint
         run = read_run(location(path).parent) if path else None
-    except (OSError, BadCheckpoint):  # the Trainer reports it
+    except OSError, BadCheckpoint:  # the Trainer reports it
         return []
     return [run.script] if run and run.script else []
 
@@ -54,7 +52,7 @@ def _scripts(job: str) -> list[dict[str, str]]:
         runs = list(filter(None, map(read_run, sorted({path.parent for path in saved}, key=str))))
         given = None if me.begin_with is None else read_run(me.begin_with.parent)
         job_id = _job_id(me, job) if runs else ""
-    except (OSError, BadCheckpoint):  # the Trainer reports it, or joins without the folder
+    except OSError, BadCheckpoint:  # the Trainer reports it, or joins without the folder
         return []
     # Jobs may share the folder. One that has saved nothing under its id may continue a run that had none.
     own = [run for run in runs if run.job_id == job_id]

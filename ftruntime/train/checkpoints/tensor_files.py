@@ -5,8 +5,6 @@ The index entry of an item also has a checksum for each of its blocks, and the p
 can therefore read and verify just the rows that it needs. ``dcp.load`` ignores these additions.
 """
 
-from __future__ import annotations
-
 import io
 import itertools
 import math

@@ -10,8 +10,6 @@ lags, and after a rollback. If each entry changed the dataset further, as a shuf
 would read different rows at one index. So a new job refuses that (``confirm_repeat``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice

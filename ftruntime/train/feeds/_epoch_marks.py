@@ -5,8 +5,6 @@ gives the stored order, and leaves the sampler in the stored state. The order al
 that changes only later epochs, nor that an earlier epoch has changed the dataset for good.
 """
 
-from __future__ import annotations
-
 import math
 import pickle
 from collections.abc import Iterable

@@ -6,8 +6,6 @@ So a new job takes the first seed, of those that follow from the script's, with 
 Restarts find that seed in the job.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 

@@ -4,8 +4,6 @@ The states run on from ``make`` through the whole epoch, so a seed that the stre
 generator is kept apart from the others, since a stream may shuffle alike with one and augment with another.
 """
 
-from __future__ import annotations
-
 import enum
 import pickle
 import random

@@ -1,7 +1,5 @@
 """Creates and lists the empty files by which ranks tell each other where their shards have ended."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

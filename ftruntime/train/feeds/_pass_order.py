@@ -4,8 +4,6 @@ Each keeps only its own part of the batches, so two orders would repeat some row
 first reader of a pass notes the hashes of a few batches in empty files ``EPOCH/OFFSET-HASH``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

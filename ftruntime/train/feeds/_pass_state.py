@@ -1,7 +1,5 @@
 """Notices whether a pass over a loader changes it, so that its next epoch may depend on this one."""
 
-from __future__ import annotations
-
 import multiprocessing
 import pickle
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A plain loop uses one loader for all epochs, and many count their passes or shuf
 a loader that a pass has changed is used again. Any other is built anew, and can thus begin at any epoch.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable, Iterator
 from itertools import count

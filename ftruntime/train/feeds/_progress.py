@@ -1,7 +1,5 @@
 """Reports long work on the data before a job's first step."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Final

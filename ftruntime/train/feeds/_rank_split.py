@@ -4,8 +4,6 @@ The rule needs no knowledge of the library: if the ranks' loaders give different
 rank's share, and must not be split among the ranks again. ``for_rank`` mends what would defeat that rule.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

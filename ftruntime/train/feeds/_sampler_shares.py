@@ -5,8 +5,6 @@ rebuilt share equals what that rank's own sampler lists. Otherwise the sampler i
 is refused if its ranks list different samples.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Iterator, Sized

@@ -4,8 +4,6 @@ A plain loop reads them when an epoch begins. The job reads them in the epoch's 
 that has no sample of the epoch before: that is the first in which all replicas are in the new epoch.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

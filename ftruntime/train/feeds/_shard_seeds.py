@@ -11,8 +11,6 @@ different ones. A script says which by its seeds, but ``seed + rank`` is the sam
 | A replica has only one such rank. | one for each shard, if that changes only what all shards had alike |
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 from collections.abc import Callable

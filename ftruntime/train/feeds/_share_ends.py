@@ -4,8 +4,6 @@ No rank can read another's share. So a share that has ended gives dummy batches 
 have ended. The next epoch begins after the longest, and a rank that is past that place reads again from it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from ftruntime.train.model.replica_collectives import distinct, largest

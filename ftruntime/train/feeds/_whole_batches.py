@@ -4,8 +4,6 @@ The job cuts one sequence of places into microbatches. A batch that took fewer p
 ones, also in later epochs, and so mix rows that the sampler keeps apart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Adds the generators of a loader's workers to the state of their dataset, which seldom includes them."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any, Final
 

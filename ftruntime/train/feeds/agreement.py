@@ -4,8 +4,6 @@ Ranks along the tp, cp and pp dimensions each read their own copy of a batch. If
 gradient would belong to no sample, and comparing replicas would not reveal it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

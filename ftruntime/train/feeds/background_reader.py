@@ -4,8 +4,6 @@ A thread would not do: loaders draw from the global random generators, which the
 would seeking between steps, because one call of ``load_state_dict`` may take minutes.
 """
 
-from __future__ import annotations
-
 import fcntl
 import multiprocessing
 import os
@@ -75,7 +73,7 @@ class BackgroundReader:
                 self._answer()
             self._ask(number)
             return pickle.loads(self._answer())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise SampleError(f"the reader of another replica's shard ended at batch {number}") from None
 
     def close(self) -> None:

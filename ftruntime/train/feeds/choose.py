@@ -1,7 +1,5 @@
 """Chooses the ``Feed`` class that fits the data which a script passes to the Trainer."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers that hash and measure batches of any nested structure, and seed the code that makes them."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import random
@@ -11,7 +9,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice, pairwise
 from types import ModuleType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -19,7 +17,6 @@ import xxhash
 
 from ftruntime.data.order import random_bits
 
-Key = TypeVar("Key")
 SAMPLING_S: Final = 0.5  # every start samples the data, so slow storage is asked for fewer samples
 _PIECE_BYTES: Final = 1 << 19  # a copy of this size stays in the cache, and needs no new pages
 _READS: Final = 32  # two generators that toss coins agree in so many about once in 10**10 jobs
@@ -99,7 +96,7 @@ def attributes_of(roots: list[Any]) -> str:
     return str(hash(tuple(repr(one) if type(one) in (int, float) else id(one) for one in found)))
 
 
-def sampled(read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
+def sampled[Key](read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
     """Return a hash of the sample ``read(key)`` for each of ``keys``. It stops early when ``SAMPLING_S``
     seconds have passed, but always tries the first three keys.
 

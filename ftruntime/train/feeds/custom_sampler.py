@@ -1,7 +1,5 @@
 """Replays a script's custom sampler or batch sampler, so that any process can resume it at any sample."""
 
-from __future__ import annotations
-
 import copy
 import math
 import time

@@ -1,19 +1,15 @@
 """Reports samples that cannot be read, and skips them up to the limit ``max_damaged``."""
 
-from __future__ import annotations
-
 import errno
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from ftruntime.data import SampleId
 from ftruntime.observe import say
 
-T = TypeVar("T")
 # Together these are shorter than the 20 s for which the other replicas wait by default.
 STORAGE_PAUSES_S = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 8.0)
 OF_THE_SAMPLE = (None, errno.ENOENT, errno.EISDIR, errno.ENOTDIR, errno.EINVAL)  # decoders set no errno
@@ -38,7 +34,7 @@ class Damage:
     traceback: str
 
 
-def read_or_damage(sample: int | SampleId, read: Callable[[], T]) -> T | Damage:
+def read_or_damage[T](sample: int | SampleId, read: Callable[[], T]) -> T | Damage:
     """Return the result of ``read()``, or a ``Damage`` if it raises twice. Errors of the storage or the
     network are retried with backoff, so that a file server can fail over."""
     for attempt, pause_s in enumerate((*STORAGE_PAUSES_S, 0.0)):

@@ -3,8 +3,6 @@
 The rows keep the library's order. If the installed version shuffles in another way, nothing is changed.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A feed for batches that a function draws at random, as nanoGPT's ``get_batch`` does."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from pathlib import Path

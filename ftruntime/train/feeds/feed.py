@@ -1,7 +1,5 @@
 """The interface between Trainer and data: a feed turns a plan's sample ranges into one rank's batches."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence

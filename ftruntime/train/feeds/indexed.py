@@ -1,8 +1,6 @@
 """The feed for map-style datasets. All epochs form one sequence of samples, which is striped over the job's
 data streams."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -11,8 +11,6 @@ that another has ended unless it reads the same data. There, one reader passes t
 a replica takes over another's stream without a seek.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import math

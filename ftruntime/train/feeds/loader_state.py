@@ -1,7 +1,5 @@
 """Gives a DataLoader over a stream a ``state_dict``, if its dataset has one."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable, Iterator

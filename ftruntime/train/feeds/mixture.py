@@ -1,7 +1,5 @@
 """Combines several map-style datasets into one, in fixed proportions."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,8 +1,6 @@
 """Prefetches the predicted batches in torch's DataLoader workers, and starts over if a prediction is
 wrong."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ with fewer microbatches, the last slots of each replica stay empty, and their sa
 Which sample fills a slot depends only on the slot's number, so each is still trained exactly once.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Trains each batch in several steps in a row, as a GAN does with its critic and then its generator."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts a DataLoader's sampler into a sample order that any rank can evaluate at any position."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ A rank that sees a shard end notes that in an empty file ``EPOCH/SHARD-LENGTH``.
 only save time: without them, every rank would read every shard to its end, and get the same answer.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

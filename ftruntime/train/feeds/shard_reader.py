@@ -1,7 +1,5 @@
 """Provides access by number to the batches of one shard of an iterable loader."""
 
-from __future__ import annotations
-
 import copy
 import math
 import time

@@ -1,7 +1,5 @@
 """Splits iterable data into shards that any replica can open."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The feed for a ``SampleSource``. Each step has one batch, which is a list with the bytes of each sample."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import count, islice

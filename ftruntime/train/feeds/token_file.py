@@ -1,7 +1,5 @@
 """Presents a flat file of token ids, such as nanoGPT's ``train.bin``, as a dataset."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Makes DataLoader worker processes live exactly as long as the rank that started them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

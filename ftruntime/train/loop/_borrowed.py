@@ -4,8 +4,6 @@ They are moved when their pass ends, one bucket at a time. A copy at a gradient'
 for each, and add to the memory of the activations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Most buckets are one part, which is reduced where it lies. One of several parts,
 its bucket, is reduced in a tensor of its own and then copied into the bucket.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import NamedTuple

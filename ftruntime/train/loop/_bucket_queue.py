@@ -8,8 +8,6 @@ A pass adds to a gradient once if the parameter is in its graph, also if it is t
 checkpointing runs further passes that the graph does not show. Those are known only from earlier steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate, takewhile
 from typing import Final

@@ -1,7 +1,5 @@
 """Writes gradients into their buckets, and hands each full bucket to the driver."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

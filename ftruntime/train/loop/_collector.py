@@ -3,8 +3,6 @@
 A ``Job`` gets them from ``step.submit`` (``submitted``), and a ``Trainer`` from autograd (``gradients``).
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Holds all that differs between a GPU and a CPU while the gradients of a step are collected."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 

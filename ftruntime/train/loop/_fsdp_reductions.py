@@ -5,8 +5,6 @@ times, as with a chunked loss or a layer that runs twice. So a process's first s
 sends nothing early.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import torch

@@ -1,7 +1,5 @@
 """Finds a script's writes to gradients that version counters miss, such as those through ``.data``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

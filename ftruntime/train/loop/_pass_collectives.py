@@ -4,8 +4,6 @@ Such gradients need one loss scale at all ranks (``loss_scale``). So the first s
 with per-rank scales is computed again, and the process then keeps a common scale. Usually it is the warm-up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Copies the gradients of parameters outside FSDP into their buckets, and all-reduces them in the replica."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

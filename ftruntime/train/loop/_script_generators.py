@@ -4,8 +4,6 @@ A loop seeds them for each microbatch. What the script draws afterwards must not
 has trained, and a later Trainer must see the script's seed, not the last microbatch's.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from typing import Final

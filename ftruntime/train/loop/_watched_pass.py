@@ -11,8 +11,6 @@ therefore start each bucket at the same place in their passes:
    goes into the first tick of each bucket, on which the ranks agree after a step.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter, deque
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Their weights are gone once others train on, so one that fails is lost (``launch/rules/due_work.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

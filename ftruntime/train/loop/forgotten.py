@@ -12,8 +12,6 @@
 ``TrainingInputs`` says what training reads. Any other tensor that a hook changes only gets a warning.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import pickle

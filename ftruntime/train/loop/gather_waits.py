@@ -3,8 +3,6 @@
 All ranks of a sharded replica take equally long for a step. The slow one is the one that does not wait.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

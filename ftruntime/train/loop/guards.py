@@ -9,8 +9,6 @@ A mistake with which replicas stay equal, but train another model than the plain
 first steps. Later, or in a job of an earlier release, it gets a warning (``StateGuards.report``).
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import gc

@@ -3,8 +3,6 @@
 In between, the step may be committed and its update not applied. A second Ctrl-C is not delayed.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 

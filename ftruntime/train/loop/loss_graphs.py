@@ -1,7 +1,5 @@
 """Recognises means, sums and divisions at the end of a loss's autograd graph, and its precision."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ A sum doubles when its sample is given twice, and a mean stays as it is. A funct
 microbatch is accepted.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Finds a loss that is meant to span all data-parallel ranks, although its collectives span one replica."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final

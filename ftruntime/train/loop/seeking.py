@@ -6,8 +6,6 @@ replica reads too slowly to ever catch up with them. Such a constant batch also 
 because taking over the replica's shards could cost more than the whole pause.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import threading

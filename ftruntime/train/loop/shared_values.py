@@ -1,7 +1,5 @@
 """Holds the values of ``job.share`` until an update has brought them to all replicas."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection, Mapping
 

@@ -4,8 +4,6 @@ For each tensor, a sketch adds up every ``STRIDE``-th element at all ranks. It i
 matter at which rank a sample was computed, or whether a bucket was already summed over them (design 3.13).
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Iterable, Iterator, Sequence

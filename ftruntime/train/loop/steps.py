@@ -1,7 +1,5 @@
 """Wraps the steps of a job, to notice when a ``for`` loop over them is left."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator
 
 from ftruntime.protocol.errors import ConfigError

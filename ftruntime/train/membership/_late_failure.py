@@ -1,7 +1,5 @@
 """Ends a rank with a failure status once its script has ended, without cutting other ranks' exports short."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,8 +1,6 @@
 """Reads a process's identity from its environment variables, which ``fthsdp launch`` sets, or torchrun and
 the user."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import ipaddress

@@ -3,8 +3,6 @@
 The code calls a ConfigError a *refusal*. If it is marked as final, the launcher does not restart the replica.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dis
 import inspect

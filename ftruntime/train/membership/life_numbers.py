@@ -4,8 +4,6 @@ torchrun's restart count differs between the nodes of a replica, and begins at 0
 So rank 0 asks the job's store for the number and passes it to the other ranks through torchrun's store.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Decides which rank of a job is the main one after its loop, for example to export the model."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import Future
 from typing import Final

@@ -1,7 +1,5 @@
 """Tells the script's own modules from those of Python, of libraries and of this package."""
 
-from __future__ import annotations
-
 import sysconfig
 from typing import Final
 

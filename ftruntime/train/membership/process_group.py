@@ -1,7 +1,5 @@
 """Creates the process group and device mesh of one replica, in a way that a restarted replica can repeat."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

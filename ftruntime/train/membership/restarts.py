@@ -4,8 +4,6 @@ A start is a *restart* if something that outlives its processes has run the job 
 a Slurm job. ``resume/alone.py`` decides which job it continues. Nothing is written until ``record``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Saves a job by the clock, with the request that the command ``fthsdp tell save`` makes."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

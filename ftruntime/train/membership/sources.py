@@ -1,8 +1,6 @@
 """Reads what a script is made of: its own modules, the files of settings that it uses, and the environment
 variables that it names."""
 
-from __future__ import annotations
-
 import contextlib
 import platform
 import sys

@@ -4,8 +4,6 @@ The tasks of srun may also be the trials of a sweep, whose gradients must never 
 replica only if the script makes a process group.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import os

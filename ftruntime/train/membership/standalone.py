@@ -1,8 +1,6 @@
 """Runs a script that was started without a launcher as a job of one replica, with a store in its own
 process (docs/checkpoints.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Lets a script stop all replicas of its job, in the same way as the command ``fthsdp tell stop``."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 
 from ftruntime.control.head_change import HeadChange, Outcome

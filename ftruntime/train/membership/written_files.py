@@ -4,8 +4,6 @@ Writes, and reads of settings, are seen by an audit hook, from the import of thi
 would not do: a user may edit it while a replica starts. A missed write only makes a restart count as edited.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

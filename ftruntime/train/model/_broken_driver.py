@@ -1,7 +1,5 @@
 """Tells a host whose CUDA cannot start from one without GPUs. To torch, both have none available."""
 
-from __future__ import annotations
-
 import os
 from fnmatch import fnmatchcase
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Follows and frees the queue of an NVIDIA GPU, also while CUDA blocks all calls (``DeviceQueue``)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from datetime import timedelta

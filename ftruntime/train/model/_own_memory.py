@@ -7,8 +7,6 @@ Whoever writes to a gradient again must hold its storage, or have lent it foreig
 device. To move all gradients would be simpler, but fragments the memory of jobs that have no graph.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import torch

@@ -4,8 +4,6 @@ All training code that needs an accelerator is here and in ``copy_lanes.StreamCo
 device-agnostic interface, and has not been run on a GPU yet (docs/results.md).
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import threading

@@ -1,8 +1,6 @@
 """Describes which rectangular block (box) of a tensor each rank holds. The size of the description does not
 grow with the number of ranks."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import NamedTuple

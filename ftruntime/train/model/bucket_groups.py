@@ -5,8 +5,6 @@ FSDP are cut into buckets of some megabytes. Buckets are numbered from the last 
 Their sizes may differ between the ranks of a replica, since each position has its own ring.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence, Sized

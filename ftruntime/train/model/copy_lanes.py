@@ -9,8 +9,6 @@ A queue runs copies in the order of submission, each after all computation that 
 training thread waits with ``before_next``, which on a GPU delays the device's next work and blocks no thread.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ sum. A larger one goes unnoticed only if it cancels in every row and every colum
 so they do not depend on the order of additions, or on the kind of device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

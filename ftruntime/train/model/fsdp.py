@@ -4,8 +4,6 @@ FSDP2's public all-reduce hook is not enough: it refuses a module with two group
 own), and does not say which parameters are in the flat gradient that it passes.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable

@@ -11,8 +11,6 @@ Meshes are compared by the ranks that they contain, so a parameter may be on any
 replica's mesh (docs/train.md).
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Raises ConfigError if a model's parallelism does not fit the mesh, which would give wrong gradients."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import inspect

@@ -4,8 +4,6 @@ torch's allocator rounds each request up to a power of two, which can double the
 Large blocks are therefore mapped at their exact size and registered with the CUDA driver.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

@@ -6,27 +6,24 @@ gloo's all-reduce and all-gather go round a ring, which takes a hop or two for e
 merges its values along a binomial tree (``_merged``), in 26 hops for 8,192 ranks. NCCL has trees of its own.
 """
 
-from __future__ import annotations
-
 import hashlib
 import operator
 import pickle
 import struct
 from collections.abc import Callable, Set
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.distributed as dist
 
 from ftruntime.observe.activity import CHECKPOINT_GROUP
 
-T = TypeVar("T")
 FEW_RANKS: Final = 16  # for so few, one gather is the cheapest way
 MOST_DISTINCT: Final = 64  # each distinct value takes three collectives; more than these are gathered
 TAG: Final = 0x667473  # keeps the tree's messages apart from the script's
 
 
-class Held(NamedTuple, Generic[T]):
+class Held[T](NamedTuple):
     """A gathered ``value``, the number of ``ranks`` that hold it, and the lowest such rank (``first``)."""
 
     value: T
@@ -34,7 +31,7 @@ class Held(NamedTuple, Generic[T]):
     ranks: int
 
 
-def gathered(own: T, group: dist.ProcessGroup | None = None) -> list[T]:
+def gathered[T](own: T, group: dist.ProcessGroup | None = None) -> list[T]:
     """Return the value ``own`` of every rank of the replica, ordered by position. All ranks must call it."""
     if _uses_tree(group):
         return _merged([own], operator.add, group)
@@ -44,7 +41,7 @@ def gathered(own: T, group: dist.ProcessGroup | None = None) -> list[T]:
     return every
 
 
-def distinct(own: T, group: dist.ProcessGroup | None = None) -> list[Held[T]]:
+def distinct[T](own: T, group: dist.ProcessGroup | None = None) -> list[Held[T]]:
     """Return the different values that ranks have as ``own``, ordered by the first rank that has each.
 
     It suits values that most ranks share, such as one for each pipeline stage. All ranks must call it, and
@@ -78,18 +75,18 @@ def distinct_each(*own: Any) -> list[list[Held[Any]]]:
     return [list(counts.values()) for counts in merged]
 
 
-def _counted(own: T) -> dict[bytes, Held[T]]:
+def _counted[T](own: T) -> dict[bytes, Held[T]]:
     return {hashlib.blake2b(repr(own).encode(), digest_size=16).digest(): Held(own, dist.get_rank(), 1)}
 
 
-def _counted_together(lower: dict[bytes, Held[T]], higher: dict[bytes, Held[T]]) -> dict[bytes, Held[T]]:
+def _counted_together[T](lower: dict[bytes, Held[T]], higher: dict[bytes, Held[T]]) -> dict[bytes, Held[T]]:
     for digest, held in higher.items():
         known = lower.get(digest)
         lower[digest] = held if known is None else known._replace(ranks=known.ranks + held.ranks)
     return lower
 
 
-def _grouped(every: list[T]) -> list[Held[T]]:
+def _grouped[T](every: list[T]) -> list[Held[T]]:
     places: dict[str, list[int]] = {}
     for rank, value in enumerate(every):
         places.setdefault(repr(value), []).append(rank)
@@ -153,7 +150,7 @@ def is_quick_on_host() -> bool:
     return dist.get_world_size() <= FEW_RANKS and _device(None) == "cpu"
 
 
-def of_first_rank(own: T, group: dist.ProcessGroup | None = None) -> T:
+def of_first_rank[T](own: T, group: dist.ProcessGroup | None = None) -> T:
     """Return the value that rank 0 passes as ``own``. All ranks must call it."""
     return _broadcast(own, 0, group) if dist.is_initialized() and dist.get_world_size() > 1 else own
 
@@ -166,7 +163,7 @@ def _uses_tree(group: dist.ProcessGroup | None) -> bool:
     return _device(group) == "cpu" and world._get_backend(torch.device("cpu")).name() == "gloo"
 
 
-def _merged(own: T, merge: Callable[[T, T], T], group: dist.ProcessGroup | None) -> T:
+def _merged[T](own: T, merge: Callable[[T, T], T], group: dist.ProcessGroup | None) -> T:
     """Merge the values of all ranks in their order, and return the result at each. Rank 12 receives from 13
     and 14, and sends to 8. gloo's broadcast is a binomial tree already."""
     position, ranks = dist.get_rank(), dist.get_world_size()
@@ -199,7 +196,7 @@ def _reduced(own: int, operation: Any, group: dist.ProcessGroup | None) -> int:
     return int(tensor.item())
 
 
-def _broadcast(own: T, source: int, group: dist.ProcessGroup | None) -> T:
+def _broadcast[T](own: T, source: int, group: dist.ProcessGroup | None) -> T:
     values = [own]
     dist.broadcast_object_list(values, source, group)
     return values[0]
@@ -231,7 +228,7 @@ def held_in_groups(own: bytes, size: int) -> bool:
     return not any(count % size for count in _summed([digest >> bit & 1 for bit in range(128)]))
 
 
-def at_first_rank(position: int, act: Callable[[], T]) -> T:
+def at_first_rank[T](position: int, act: Callable[[], T]) -> T:
     """Run ``act`` at rank 0 only, and return its result, or raise its OSError or ValueError, at every
     rank."""
     outcome: list[T] | Exception = []

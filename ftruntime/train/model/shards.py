@@ -4,8 +4,6 @@ The runtime does not know how the shards of different ranks fit together. Their 
 rank, so that a checkpoint keeps all of them, and loads only into a replica of the same layout.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Collection, Mapping, Sequence

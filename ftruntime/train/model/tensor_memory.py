@@ -1,7 +1,5 @@
 """Finds the memory of a tensor, whatever its strides and whether it is plain, sharded or quantised."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -7,8 +7,6 @@ Only the loop knows ``until``. So a start that may yet be refused puts off its w
 If no step is left then, it drops them, and does not enter the store with other settings than the job's.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterator
 from functools import partial

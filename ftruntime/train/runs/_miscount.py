@@ -5,8 +5,6 @@ watches may change the later ones. The protocol cannot move the end within a run
 the same step, the last one saves, and a marker makes their next start count again and begin a new run.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the names of a run's objects from its settings, which have an entry "NAME.KEY" for each value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any

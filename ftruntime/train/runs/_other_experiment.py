@@ -3,8 +3,6 @@
 Only rank 0 of a replica calls the functions that read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

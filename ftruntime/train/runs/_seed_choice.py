@@ -14,8 +14,6 @@ Replicas that begin together agree through ``starts/seeds-KEY/N/seeds.json`` in 
 Without that folder, they refuse a seed that may be the system's, and the store admits only equal ones.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from collections.abc import Callable

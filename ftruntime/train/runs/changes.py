@@ -1,7 +1,5 @@
 """Compares a starting process's settings with the job's, and classifies each difference by its scope."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -7,8 +7,6 @@ Safety does not depend on this decision. The head admits only processes of one c
 replaced only if it has not changed since this process read it (``registry.take_over``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """``find``: reads what the store and the folder of checkpoints know of a starting process's job."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 import zlib

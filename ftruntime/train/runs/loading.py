@@ -7,8 +7,6 @@ its script or its warm-up needs the initial state all the same, the optimizer's 
 All ranks of a replica call these functions together. They raise ConfigError and BadCheckpoint.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from pathlib import Path

@@ -4,8 +4,6 @@ Every process restarts for the next phase, and then none is the main rank of the
 would be lost. The main rank notes which parameters it has changed, and the others compare theirs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 import zlib

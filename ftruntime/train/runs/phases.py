@@ -8,8 +8,6 @@ previous phase has just ended, the Trainer begins its own and replaces the store
 (``registry.take_over``). If its phase is in progress, it joins or resumes the job as usual.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

@@ -1,8 +1,6 @@
 """Names and describes the run that a process has entered. ``record`` stores that, and nothing else in a start
 writes the job's settings. All ranks of a replica call these functions together. They raise ConfigError."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import zlib

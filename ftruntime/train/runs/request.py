@@ -1,7 +1,5 @@
 """What a starting process asks of its job, and how that differs from a stored run. Nothing here does I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path

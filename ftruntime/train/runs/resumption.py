@@ -1,8 +1,6 @@
 """Leads a starting process into its job by ``find``, ``decide`` and ``load`` (docs/checkpoints.md). Then
 ``record`` writes, once the data and the state are known and nothing can refuse the start."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import NamedTuple

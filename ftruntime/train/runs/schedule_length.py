@@ -5,8 +5,6 @@ only a bound for a job that stops itself, and a cosine may be meant to cycle. So
 short only if it was evidently sized for this job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final

@@ -1,8 +1,6 @@
 """Describes a script's code, data and initial weights, and compares them with a job's
 (docs/checkpoints.md)."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import os

@@ -5,8 +5,6 @@ values. That is right for a value that training has changed, and wrong for one t
 two are told apart by comparing what the script sets now with what it set when the checkpoint's run began.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import hashlib

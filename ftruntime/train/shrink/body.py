@@ -1,8 +1,6 @@
 """Runs a training step in a replica that has lost GPUs. Parameters are resharded from the full-size layout to
 the smaller mesh before the step, and gradients are resharded back after it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Checks that a script trains the same model in the same way on fewer ranks."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence

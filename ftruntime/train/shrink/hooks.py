@@ -1,8 +1,6 @@
 """Raises ConfigError if a ``before_update`` or ``after_update`` hook uses parameters in a replica that has
 lost GPUs. There the optimizer updates separate copies, so the model's parameters are stale."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import cached_property
 from typing import Any

@@ -5,8 +5,6 @@ updates these instead of the model's parameters. It runs the same kernels on the
 replica, so results are bitwise equal, and a position's state can be copied without a collective.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 

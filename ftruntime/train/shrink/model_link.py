@@ -1,8 +1,6 @@
 """Reshards parameters and gradients in a replica that has lost GPUs: the optimizer keeps the full-size
 layout, while the model runs on the smaller mesh. These are the only collectives that this adds to a step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

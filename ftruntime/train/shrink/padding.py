@@ -4,8 +4,6 @@ Only the script's model is padded. The optimizer updates master shards in the wh
 padding enters no state, no reduced gradient and no checkpoint.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any, NamedTuple
 

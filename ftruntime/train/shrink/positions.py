@@ -1,8 +1,6 @@
 """Lets one process run several positions after its replica has lost GPUs. Each position's driver sees only
 its own part of the process's training state."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, TypeVar
 

@@ -1,8 +1,6 @@
 """Runs a rank of a full-size replica in a job whose replicas may continue with fewer GPUs. Before joining the
 job, it saves the replica's layout and allowed smaller sizes, which a restart on fewer GPUs needs."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Moves tensors between two shardings. Processes exchange only the regions where old and new shards
 overlap."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Determines to which sizes a script's replica can shrink, or why it cannot shrink."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final

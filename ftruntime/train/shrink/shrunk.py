@@ -1,8 +1,6 @@
 """Runs a process of a replica that has lost GPUs: one model and optimizer, and a driver per position
 covered."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator

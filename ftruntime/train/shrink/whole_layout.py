@@ -1,8 +1,6 @@
 """Writes and reads the file that describes a full-size replica's sharding, for replicas that restart with
 fewer GPUs. The file grows by 17 bytes for each position."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ The backward pass is scaled, and the buckets are not (``loop/loss_scale``). The 
     not finite             not finite   is lowered  is skipped   not finite, which counts for ``max_skipped``
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial

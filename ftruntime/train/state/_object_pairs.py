@@ -4,8 +4,6 @@ An object loads the values that are stored under its name. One whose name is new
 has gone, if it can load them and nothing else could. Any other keeps the script's values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

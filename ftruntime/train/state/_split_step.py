@@ -5,8 +5,6 @@ the Python of each further ``step()``. So the parameters are cut into small part
 of these as fit into the memory that the activations have left. Usually that is all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import compress
 from typing import Any, Final, NamedTuple

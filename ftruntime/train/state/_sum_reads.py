@@ -1,7 +1,5 @@
 """Reads from a GPU's summed buckets all that the vote and the update need, with one wait for the device."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

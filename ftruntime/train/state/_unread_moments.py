@@ -5,8 +5,6 @@ and a script may copy that state before its loop. So until the warm-up ends, eac
 is a ``LazyEntry``, and the first use of one reads the tensors of all.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict, UserDict
 from collections.abc import Callable, Collection, Iterator

@@ -14,8 +14,6 @@ A buffer that is not persistent is taken for a cache and becomes local, if it is
 old values as a rotary table does. One that goes on changing in every step is no cache.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Keeps a copy of the state for donors and checkpoints while the script may change the original."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Whether one has changed is decided for each copy, by a checksum of all its bytes
 which to examine, and version counters miss a hook that writes through ``.data``.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -11,8 +11,6 @@ at another rank. The error is held if that call returns. Otherwise it is raised,
     the second call changes a tensor          the first may have done so too, unseen, through ``.data``
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 JSON has turned numeric keys into strings and tuples into lists; this module turns them back.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any

@@ -4,8 +4,6 @@ The device is idle meanwhile, because the host has just waited for the norm. A l
 therefore add to every step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

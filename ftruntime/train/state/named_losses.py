@@ -5,8 +5,6 @@ stay apart until then. Losses without a common parameter share the model's bucke
 an earlier one gets a further *set* of buckets, which costs the memory and the traffic of another gradient.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 

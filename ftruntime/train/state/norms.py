@@ -1,7 +1,5 @@
 """Computes a rank's share of the global gradient norm, in which a replicated parameter counts once."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Any, Protocol

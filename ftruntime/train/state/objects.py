@@ -3,8 +3,6 @@
 Each state_dict is split into tensors, which are copied like parameters, and the rest, which is serialised.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Protocol
 

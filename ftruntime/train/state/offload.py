@@ -5,8 +5,6 @@ updates one bucket after the other. Meanwhile a copy queue moves the next bucket
 the previous bucket's state back to the host. The device thus holds the state of three buckets at most.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 

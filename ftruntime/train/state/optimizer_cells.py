@@ -4,8 +4,6 @@ A cell is one item of an optimizer's ``state`` or of a parameter group, or one a
 hyperparameters are excluded, because schedules set them and ``State`` stores them by name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 

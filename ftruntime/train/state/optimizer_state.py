@@ -9,8 +9,6 @@ for torch's optimizers. It is empty in a job's initial state, and also in traine
 ``begin_update`` tells these two cases apart by the number of the next step.
 """
 
-from __future__ import annotations
-
 import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -5,8 +5,6 @@ kept: the optimizers initialise themselves again in their first real step. In th
 of an optimizer (``optimizer_cells``), and an *outline* is its serialisable description (``outlines``).
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections import Counter
@@ -368,7 +366,7 @@ def _summary(helper: object) -> list[object]:
         try:
             _HelperPickler(pickled := io.BytesIO()).dump(helper)
             return [pickled.getvalue()]
-        except (TypeError, AttributeError, pickle.PicklingError):
+        except TypeError, AttributeError, pickle.PicklingError:
             if not (slots := getattr(helper, "__slots__", ())):
                 return [repr(helper)]
             helper = SimpleNamespace(**{name: getattr(helper, name, None) for name in slots})

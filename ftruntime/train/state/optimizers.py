@@ -1,7 +1,5 @@
 """Wraps a script's optimizers as a single one, and reads and sets their groups' hyperparameters."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator, Sequence
@@ -122,7 +120,7 @@ def plain_rates(rates: Any) -> float | list[float]:
     plain = rates.tolist() if hasattr(rates, "tolist") else rates
     try:
         return [float(rate) for rate in plain] if isinstance(plain, Sequence) else float(plain)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(
             f"lr= returns {rates!r}: return a number, or one for each parameter group"
         ) from None

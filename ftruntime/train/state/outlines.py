@@ -5,8 +5,6 @@ Objects that every process creates itself, such as parameters, types and functio
 They are also stored as indices, so all processes must register them in the same order.
 """
 
-from __future__ import annotations
-
 import copy
 import enum
 import random

@@ -1,8 +1,6 @@
 """Steps an optimizer bucket by bucket while a snapshot of the state is still being copied
 (driver/README.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -4,8 +4,6 @@ JSON turns numeric keys into strings and tuples into lists, and has no infinity.
 MultiStepLR looks each step up in a Counter, and finds nothing if its keys have become strings (!).
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from typing import Any, Final
 

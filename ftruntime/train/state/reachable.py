@@ -1,7 +1,5 @@
 """Finds the tensors that a script can reach from its variables, with the names by which it reaches them."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import sys

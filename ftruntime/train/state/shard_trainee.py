@@ -1,7 +1,5 @@
 """Lets a framework apply the summed gradients to its shards, and refresh the values derived from them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

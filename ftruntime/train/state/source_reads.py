@@ -5,8 +5,6 @@ variables. A statement counts if it trains or saves, or sets something that such
 timer, or a sum that is only printed, is not among the results.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import linecache

@@ -8,8 +8,6 @@ That would spoil a copy that is made beside the next step, for a checkpoint or a
 such a step begins with checksums of all weights. A save that is asked for within a step has only the sample.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Any, Final

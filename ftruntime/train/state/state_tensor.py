@@ -1,7 +1,5 @@
 """Describes one tensor of a rank's state, with its names in messages and in checkpoints."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from torch import Tensor

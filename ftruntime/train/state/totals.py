@@ -4,8 +4,6 @@ Replicas sum it like a gradient. A replica that catches up gets it with the grad
 same weight, sees the same loss, and skips the same parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 

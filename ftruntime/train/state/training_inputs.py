@@ -1,7 +1,5 @@
 """Follows what a script's source reads (``source_reads``) to the values that it has now."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import inspect

@@ -5,8 +5,6 @@ serialised non-tensor ("plain") values. That block has the parameter groups' hyp
 object's state_dict and, after the first update, the optimizers' counters and the last update's statistics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The report of a failed case draws its replicas by steps."""
 
-from __future__ import annotations
-
 from conformance.crashtest._chart import chart_of
 from conformance.crashtest.findings import Aspect, Finding
 from conformance.crashtest.history import History

@@ -1,7 +1,5 @@
 """The faults that need more than a signal have their effect on a real job, which survives them."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

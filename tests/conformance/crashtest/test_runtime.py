@@ -1,8 +1,6 @@
 """The shipped launcher and Trainer pass those cases of the crash test that catch the runtime's planted bugs.
 ``tests/gate.toml`` says which case catches which."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 from pathlib import Path

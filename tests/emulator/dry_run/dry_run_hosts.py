@@ -4,8 +4,6 @@ Each rank is a process that runs examples/rehearse.py on a mock GPU, and there i
 cannot fit into memory is refused.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

@@ -3,8 +3,6 @@
 Each argument holds flags of examples/megatron_gpt.py. ``--too-early`` also submits what is finalized later.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A loop that ``--steps`` ends by a jump must behave as if it had a ``break``."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """Tests that the processes of a pool end with their parent, however it ends."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

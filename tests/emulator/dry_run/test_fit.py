@@ -1,7 +1,5 @@
 """How a dry run judges host memory, growth and errors after a shortened loop, from its ranks' reports."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

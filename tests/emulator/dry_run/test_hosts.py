@@ -1,7 +1,5 @@
 """A rehearsal that spans hosts, and what it refuses."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The load that a dry run reports: its counts, its bounds, and the ranks that share a host."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """The adapter for Megatron-Core trains what Megatron's own step trains, on mock GPUs."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The run with light ranks on several nodes: its ranks, its faults, its verdicts, and its fixture."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """The search of ``fthsdp run --vary``, on made-up rehearsals."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

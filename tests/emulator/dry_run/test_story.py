@@ -1,7 +1,5 @@
 """What a dry run prints and keeps about its faults, its recoveries and its result."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -1,7 +1,5 @@
 """A constructed job and its runs: one day with a failure every 18 minutes, the published rate."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from emulator.forecast.answer import answer

@@ -1,7 +1,5 @@
 """Tests the GO or NO-GO verdict on constructed runs. Each acceptance criterion can turn it."""
 
-from __future__ import annotations
-
 import ast
 import re
 from random import Random

@@ -1,7 +1,5 @@
 """A job that does not fit its machines is told so, with the nearest setting that does."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``fthsdp validate`` from a job file to its report, with runs that take seconds."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

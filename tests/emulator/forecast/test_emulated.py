@@ -1,7 +1,5 @@
 """Tests that two ranks can represent a replica: failures cost the same time as with all ranks."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """No requirement passes because the seeds have drawn few failures, and none fails for an unlikely one."""
 
-from __future__ import annotations
-
 import pytest
 
 from emulator.forecast._failure_kinds import expected_outages, failure_kinds, overlaps

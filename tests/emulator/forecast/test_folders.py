@@ -1,7 +1,5 @@
 """A job's figures come from the folders of a rehearsal and of a real run, and typed values win over both."""
 
-from __future__ import annotations
-
 from datetime import date
 
 import msgspec

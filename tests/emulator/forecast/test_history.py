@@ -1,7 +1,5 @@
 """Tests the history of a run that is derived from a constructed log."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that each mistake in a job file gives one line with the line number, the value and the remedy."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

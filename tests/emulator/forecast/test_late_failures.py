@@ -1,7 +1,5 @@
 """Seeks in a stream and pauses for evaluation cost what a calculation by hand gives."""
 
-from __future__ import annotations
-
 import math
 from datetime import date
 

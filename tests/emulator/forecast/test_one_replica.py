@@ -1,7 +1,5 @@
 """A job of one replica is judged by its training time, and is told whether more replicas would pay."""
 
-from __future__ import annotations
-
 from datetime import date
 
 import pytest

@@ -1,7 +1,5 @@
 """The progress of a validation on standard error."""
 
-from __future__ import annotations
-
 import io
 from types import SimpleNamespace
 

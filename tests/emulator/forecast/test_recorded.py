@@ -1,7 +1,5 @@
 """Tests how recorded failures become the faults of a job."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests failure records as people, spreadsheets and tools write them. Each is read correctly or refused with
 the cause."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from itertools import islice, takewhile

@@ -1,7 +1,5 @@
 """Tests that the cost models reproduce the published figures, each within 10 %."""
 
-from __future__ import annotations
-
 import pytest
 
 from emulator.forecast.recovery import published_share, recovery, synchronous_share

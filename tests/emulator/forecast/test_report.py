@@ -1,8 +1,6 @@
 """The report in a real browser: every chart is drawn, nothing complains, and its figures are the
 summary's."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from html.parser import HTMLParser

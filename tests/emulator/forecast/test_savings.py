@@ -3,8 +3,6 @@
 The comparison of "fthsdp validate" names these tests.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 import pytest

@@ -1,7 +1,5 @@
 """Failure logs as sites have them: other columns, filters, repair rows, kernel logs, and any causes."""
 
-from __future__ import annotations
-
 import gzip
 import json
 

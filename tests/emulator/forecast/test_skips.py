@@ -1,7 +1,5 @@
 """A run without its steady periods gives the figures of the run that emulates every step."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 import pytest

@@ -1,7 +1,5 @@
 """Slurm's controller log and its table of events give one failure for each time that a node was out."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 

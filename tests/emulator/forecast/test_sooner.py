@@ -1,7 +1,5 @@
 """Every part of an answer puts the systems in one order, and the verdict says when fthsdp is not first."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

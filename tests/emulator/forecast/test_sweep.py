@@ -1,8 +1,6 @@
 """Tests that a sweep judges every combination of settings, and names the best among those that a user can
 choose."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """What a few emulated hours cannot show: the whole log, spare hosts, maintenance and storage."""
 
-from __future__ import annotations
-
 import random
 import re
 from datetime import date

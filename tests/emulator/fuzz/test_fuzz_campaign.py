@@ -1,7 +1,5 @@
 """Runs short fuzz campaigns against the real protocol, and against one with a planted bug."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

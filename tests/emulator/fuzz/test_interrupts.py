@@ -1,7 +1,5 @@
 """Tests that Ctrl-C stops a run wherever it arrives."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -4,8 +4,6 @@
 directly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import multiprocessing

@@ -1,7 +1,5 @@
 """Collectives, DDP and FSDP2 over ``nccl``, against their known results. Run it with ``fthsdp run``."""
 
-from __future__ import annotations
-
 import copy
 import os
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """``fthsdp run`` from end to end: ``python -m tests.emulator.gpu.command_cases [WORD]``."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import multiprocessing

@@ -1,8 +1,6 @@
 """Counts what a step of the Trainer asks of a GPU after backward: ``python -m
 tests.emulator.gpu.cost_cases``."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 

@@ -1,8 +1,6 @@
 """Holds the mock against the lists of torch and transformers: ``python -m
 tests.emulator.gpu.coverage_cases``."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from pathlib import Path

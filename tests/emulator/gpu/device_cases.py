@@ -1,7 +1,5 @@
 """What one process sees of mock GPUs: ``python -m tests.emulator.gpu.device_cases [WORD]``."""
 
-from __future__ import annotations
-
 import copy
 import ctypes
 import importlib

@@ -1,7 +1,5 @@
 """Runs every example script on mock GPUs: ``python -m tests.emulator.gpu.example_cases [WORD]``."""
 
-from __future__ import annotations
-
 import importlib
 import tempfile
 from functools import partial

@@ -1,8 +1,6 @@
 """The runtime frees no gradient too early, whichever stream has allocated it:
 ``python -m tests.emulator.gpu.free_cases``."""
 
-from __future__ import annotations
-
 import os
 
 import torch

@@ -1,8 +1,6 @@
 """Compares the planned memory with what a Trainer allocates: ``python -m
 tests.emulator.gpu.memory_cases``."""
 
-from __future__ import annotations
-
 import gc
 from functools import partial
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """One replica updates from its gradients in place: ``python -m tests.emulator.gpu.one_replica_cases``."""
 
-from __future__ import annotations
-
 import gc
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Mistakes that a GPU refuses, on small and large tensors. ``device_cases`` runs these cases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

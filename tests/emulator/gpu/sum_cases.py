@@ -1,7 +1,5 @@
 """The reduced gradients take the memory of the activations: ``python -m tests.emulator.gpu.sum_cases``."""
 
-from __future__ import annotations
-
 import gc
 import os
 import threading

@@ -3,8 +3,6 @@
 One server imports torch. It forks a process for each file, which installs the mock and forks the cases.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Mock GPUs and ``fthsdp run``. What needs torch runs in other processes."""
 
-from __future__ import annotations
-
 import json
 import random
 from itertools import pairwise, permutations

@@ -1,7 +1,5 @@
 """The prediction of a step's time from recordings. None of this needs torch."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import lzma

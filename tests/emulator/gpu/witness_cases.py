@@ -1,7 +1,5 @@
 """Witnesses have the values that the CPU computes: ``python -m tests.emulator.gpu.witness_cases [WORD]``."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -1,7 +1,5 @@
 """What work costs on mock GPUs and on their host: ``python -m tests.emulator.gpu.work_cases [WORD]``."""
 
-from __future__ import annotations
-
 import copy
 import ctypes
 import importlib

@@ -1,7 +1,5 @@
 """Devices for tests: small, fast, with round numbers."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 from emulator.virtual.devices.compute_time import ComputeConfig, ComputeModel

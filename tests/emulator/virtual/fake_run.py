@@ -1,7 +1,5 @@
 """A stand-in for the driver of emulated ranks, for tests of what lies around it."""
 
-from __future__ import annotations
-
 import itertools
 import time
 

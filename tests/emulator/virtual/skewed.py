@@ -1,7 +1,5 @@
 """Splits an emulated log into what real processes would write, each with a clock of its own."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """Tests emulated jobs that end as real ones do, with a final head, also when faults strike near the end."""
 
-from __future__ import annotations
-
 import pytest
 
 from .whole_job import run

@@ -1,8 +1,6 @@
 """Tests that the emulator's shortcuts (lanes that run ahead, and rings in lockstep) leave the trace
 unchanged."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the fingerprint data plane: sums are exact, and every misplaced chunk is detected."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """``fthsdp emulate`` from its arguments to its files, with a stand-in for the driver."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Bad input, whatever it is: one line on standard error, exit status 2, nothing run, no traceback."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Sends real SIGINT and SIGTERM signals to a process in the middle of a run."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The verdict on a job does not depend on the clocks of its machines, and violations stay visible."""
 
-from __future__ import annotations
-
 import copy
 import json
 import random

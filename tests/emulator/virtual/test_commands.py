@@ -1,7 +1,5 @@
 """Everything that hub and hosts send has a handler, and can pass between processes."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from emulator.virtual.job import commands as c

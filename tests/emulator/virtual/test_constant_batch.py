@@ -1,7 +1,5 @@
 """Runs whole jobs with a constant batch, and tests their samples, their cost and the checker's findings."""
 
-from __future__ import annotations
-
 import copy
 
 import msgspec

@@ -1,7 +1,5 @@
 """A gradient that silently goes wrong is a violation, unless a fault injected on that rank explains it."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

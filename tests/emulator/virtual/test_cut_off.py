@@ -1,8 +1,6 @@
 """Tests replicas that reach the store but not each other. The largest group that can communicate trains
 on."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.vocabulary import Partition

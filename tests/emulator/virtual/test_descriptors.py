@@ -1,7 +1,5 @@
 """Tests the check, before a run begins, that it may open enough file descriptors."""
 
-from __future__ import annotations
-
 import errno
 
 import pytest

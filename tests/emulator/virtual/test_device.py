@@ -1,7 +1,5 @@
 """The mock GPU: arithmetic, memory, streams, states and faults."""
 
-from __future__ import annotations
-
 import struct
 
 import msgspec

@@ -1,7 +1,5 @@
 """Every mock GPU does what a device must."""
 
-from __future__ import annotations
-
 import pytest
 
 from emulator.virtual.devices.fingerprint import FingerprintDevice

@@ -1,7 +1,5 @@
 """Tests the emulated device with real tensors, alone and in a ring."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

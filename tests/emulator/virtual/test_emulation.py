@@ -1,7 +1,5 @@
 """Runs whole emulated jobs with each kind of failure, and checks in the log that they recover as designed."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

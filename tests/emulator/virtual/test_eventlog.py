@@ -1,7 +1,5 @@
 """The event log: format, hash, bounds, and a disk that fails."""
 
-from __future__ import annotations
-
 import random
 import struct
 import zlib

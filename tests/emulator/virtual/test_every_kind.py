@@ -1,8 +1,6 @@
 """Injects each kind of fault alone. Every invariant must hold, and no shortcut of the emulator may change the
 trace."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a folded run makes the same decisions as an unfolded one, at the same times."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Compares the classes of equivalent positions with a brute-force search on small trees."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

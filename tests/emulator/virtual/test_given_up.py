@@ -1,7 +1,5 @@
 """An emulated job is given up by the launcher's own policy, under drawn series of failures."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

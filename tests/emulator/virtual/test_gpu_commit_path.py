@@ -1,7 +1,5 @@
 """Emulated jobs whose all-reduce runs beside the protocol, as on GPUs."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.vocabulary import Crash, Drain, Phase

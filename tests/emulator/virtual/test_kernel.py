@@ -1,7 +1,5 @@
 """The event kernel: order, generations, bounds."""
 
-from __future__ import annotations
-
 import gc
 import math
 

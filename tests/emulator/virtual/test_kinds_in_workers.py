@@ -1,7 +1,5 @@
 """Tests that faults carried out jointly by hub and hosts give the same trace in one process and in two."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

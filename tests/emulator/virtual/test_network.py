@@ -1,7 +1,5 @@
 """Tests the emulated network: placement, timing, order on a link, and faults."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """A life that runs another program never contributes, and the proof costs the others nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.vocabulary import Crash, OtherProgram, Phase

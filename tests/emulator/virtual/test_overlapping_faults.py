@@ -1,7 +1,5 @@
 """The end of one fault leaves another on the same target in effect."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

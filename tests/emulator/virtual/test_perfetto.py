@@ -1,7 +1,5 @@
 """The trace file: valid, one process for each replica, no slices of one lane that overlap, bounded memory."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

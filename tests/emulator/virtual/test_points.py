@@ -1,7 +1,5 @@
 """Tests fault points: counting them changes nothing, and faults strike at the points that they name."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

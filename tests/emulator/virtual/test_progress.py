@@ -1,7 +1,5 @@
 """Tests the progress output of a running emulation."""
 
-from __future__ import annotations
-
 import io
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Random short schedules of every kind against small whole jobs: whatever happens, every invariant holds."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A GPU that computes wrong gradients is found by the microbatch that all replicas recompute."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Replays the schedules of ``tests/tools/emulator_regressions``, each of which once broke an emulated job."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests ``fthsdp replay`` with an equal trace, a different one, and folders that hold no run."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

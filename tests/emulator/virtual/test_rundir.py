@@ -1,7 +1,5 @@
 """The run directory: where it is made, what is refused, and that nothing in it is ever half written."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

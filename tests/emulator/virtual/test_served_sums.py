@@ -1,7 +1,5 @@
 """A returning replica that is late for the sums of one round gets them afterwards, and keeps its fetch."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the settings of an emulation: defaults, precedence, files, and one-line errors for invalid values."""
 
-from __future__ import annotations
-
 import json
 from typing import get_type_hints
 

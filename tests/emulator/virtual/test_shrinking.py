@@ -1,7 +1,5 @@
 """Emulated replicas that lose GPUs: layouts, shares, growth, spares, and what the checker notices."""
 
-from __future__ import annotations
-
 import copy
 from itertools import groupby
 

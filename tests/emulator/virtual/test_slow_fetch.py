@@ -1,7 +1,5 @@
 """Tests that a replica rejoins even if its fetch takes longer than the catch-up window."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject import vocabulary as v

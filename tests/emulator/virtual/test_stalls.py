@@ -1,7 +1,5 @@
 """Tests the accounting of lost time on constructed logs with a step of 10 s."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.observe.stalls import PHASES

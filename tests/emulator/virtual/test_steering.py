@@ -1,7 +1,5 @@
 """An operator's orders to an emulated job, judged by the checker."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Steps that are repeated after a rollback bring a run no closer to its end."""
 
-from __future__ import annotations
-
 import json
 
 from click.testing import CliRunner

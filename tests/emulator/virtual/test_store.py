@@ -1,7 +1,5 @@
 """Tests the emulated store: its answers, fencing, notifications, log entries and faults."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

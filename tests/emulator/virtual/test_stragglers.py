@@ -1,7 +1,5 @@
 """Tests how whole jobs identify slow ranks and links, and how plans react to them."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.vocabulary import Slow

@@ -1,7 +1,5 @@
 """Tests the content of summary.json and of the printed tables."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests that with real tensors, rings in lockstep give the same trace as rings that run chunk by chunk."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Runs a small emulated job to its end, and has its log checked."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ mid-round, a catch-up, a lost commit with its rollback. Tests take it and plant 
 Its arithmetic is written from the log's schema, not taken from the checker.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import struct

@@ -1,7 +1,5 @@
 """Tools to plant a fault in a log: find entries, change them, and say which invariants see it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``fthsdp check`` says what is missing from a job's journals, and needs no more memory for a longer job."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

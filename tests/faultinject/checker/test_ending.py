@@ -1,8 +1,6 @@
 """Plants violations at the end of a job: the final commit must stay, and a clean exit needs the last
 state."""
 
-from __future__ import annotations
-
 import pytest
 
 from .log_builder import digest, good_log

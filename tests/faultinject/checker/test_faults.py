@@ -1,7 +1,5 @@
 """Tests which replicas a fault affects and for how long. The checker excuses a job only during that time."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.checker.faults import EVERYONE, STORE, Faults, touched

@@ -1,7 +1,5 @@
 """Reading logs from disk: whole, cut off, damaged; and entries that are not of the schema."""
 
-from __future__ import annotations
-
 import zlib
 
 import msgspec

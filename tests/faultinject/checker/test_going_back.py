@@ -1,7 +1,5 @@
 """The checker finds a job that goes back behind its newest checkpoint, or forgets it, without an order."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.checker import check

@@ -1,7 +1,5 @@
 """A correct run passes, and each of the twelve invariants was really looked at."""
 
-from __future__ import annotations
-
 import ast
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The three guarantees rest on what the ranks were fed, on replicas that trained again, and on the store."""
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

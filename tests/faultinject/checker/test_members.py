@@ -1,7 +1,5 @@
 """Plants violations of fencing, durability and resources in a log. The right invariant must report each."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.checker import check

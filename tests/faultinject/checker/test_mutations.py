@@ -1,7 +1,5 @@
 """Changes random decisive fields of a correct log. The checker must detect every change."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

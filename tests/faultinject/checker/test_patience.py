@@ -1,7 +1,5 @@
 """Plants violations that would make other replicas wait: hangs, silence and endless retries."""
 
-from __future__ import annotations
-
 from faultinject.checker import check
 
 from .log_builder import Job

@@ -1,7 +1,5 @@
 """The checker compares placeholder ranks with a plain loop, and counts the samples in each sum."""
 
-from __future__ import annotations
-
 import hashlib
 from types import SimpleNamespace
 

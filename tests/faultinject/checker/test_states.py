@@ -1,8 +1,6 @@
 """Plants violations of agreement, atomicity, single lineage and equality in a log. The right invariant must
 report each."""
 
-from __future__ import annotations
-
 import pytest
 
 from .log_builder import digest, good_log

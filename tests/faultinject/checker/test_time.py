@@ -1,8 +1,6 @@
 """Plants violations of convergence, progress and blast radius in a log. The right invariant must report
 each."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.checker import check

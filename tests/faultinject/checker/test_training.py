@@ -1,8 +1,6 @@
 """Plants violations of exactly-once training and of the gradient in a log. The right invariant must report
 each."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The adapter for transformers' Trainer trains, reports and saves what the Trainer itself does."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import errno

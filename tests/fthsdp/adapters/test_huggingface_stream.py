@@ -1,7 +1,5 @@
 """Under Hugging Face's Trainer, a shuffled stream resumes from its state."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The processes of a job share one log history through files."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The manual's recipes train what the plain loops of Accelerate and Fabric train, and size a schedule."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """The debug recipe of each family of torchtitan 0.4 trains as its stock run. ``.ci/titan`` runs this."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from importlib.util import find_spec
 from pkgutil import iter_modules

@@ -1,7 +1,5 @@
 """A real S3 server on loopback: SeaweedFS, behind a relay that can cut the connection in mid-save."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """What a launcher does with a folder that was moved, copied or has lost a part."""
 
-from __future__ import annotations
-
 import shutil
 
 import msgspec

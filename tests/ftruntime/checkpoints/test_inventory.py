@@ -1,7 +1,5 @@
 """Listing and verifying checkpoints in a folder, and the addresses at which they can be kept."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

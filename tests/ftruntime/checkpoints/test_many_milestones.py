@@ -1,7 +1,5 @@
 """A start reads no more of its checkpoints when its job has ten times the milestones and rollbacks."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from unittest import mock

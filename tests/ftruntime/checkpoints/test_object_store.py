@@ -1,7 +1,5 @@
 """Checkpoints in an object store, against a real S3 server that is cut off in mid-save."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

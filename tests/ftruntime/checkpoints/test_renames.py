@@ -1,7 +1,5 @@
 """Saves on storage that fails to rename a folder, as a mounted bucket does."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A checkpoint is one sealed thing, and a job deletes only what it wrote."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """The last good checkpoint stays while a job skips its updates, and such a job does not end well."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,7 +1,5 @@
 """A small training script for ``fthsdp launch``. It prints the numbers of the samples of each microbatch."""
 
-from __future__ import annotations
-
 import os
 import time
 

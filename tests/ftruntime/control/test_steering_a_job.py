@@ -1,7 +1,5 @@
 """``fthsdp tell`` on a launched job, and on the folder of one that is not running."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests ``fthsdp tell``, the operator's commands to the leaders of real processes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The faker corpus: a function of (seed, stream, index) and nothing else."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Every source of samples that is shipped does what any must."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,8 +1,6 @@
 """Tests the corpus made from text files: each pass has every byte once, and unusable files are refused
 clearly."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A job of real processes: a store, ranks, a launcher, and the one event log that all have written."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Fixtures for the job of real processes that most driver tests use."""
 
-from __future__ import annotations
-
 import pytest
 
 from .cluster import CONFIG, Cluster, hasty

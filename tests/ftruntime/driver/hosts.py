@@ -1,7 +1,5 @@
 """Serves the store for a test job of real processes, and reads the job's history from it."""
 
-from __future__ import annotations
-
 from faultinject.journals.heads import _latest, _replayed, _watched
 from faultinject.journals.scratch import Scratch
 from ftruntime.stores import Where

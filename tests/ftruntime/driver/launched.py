@@ -1,7 +1,5 @@
 """A job run by the commands that users type, and watched through its store."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

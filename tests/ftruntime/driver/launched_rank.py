@@ -4,8 +4,6 @@
 A file ``EVENT-REPLICA-POSITION`` in the job's folder makes that rank misbehave once, as ``EVENTS`` says.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import os

@@ -4,8 +4,6 @@ The thread that runs the test moves into a fresh namespace, and so do the proces
 have addresses of their own on its loopback, so that a rule can name them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

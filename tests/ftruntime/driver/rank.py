@@ -1,7 +1,5 @@
 """One rank of a test's job, as ``forked_ranks`` runs it."""
 
-from __future__ import annotations
-
 import signal
 import time
 from pathlib import Path

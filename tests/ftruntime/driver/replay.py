@@ -1,7 +1,5 @@
 """An undisturbed run of the rounds that a real run committed, in one process: what the states must be."""
 
-from __future__ import annotations
-
 import hashlib
 from types import SimpleNamespace
 

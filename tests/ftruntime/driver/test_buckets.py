@@ -1,7 +1,5 @@
 """Tests the order in which a driver reports buckets while a retry reuses a running backward pass."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from ftruntime.driver import Driver, Settings

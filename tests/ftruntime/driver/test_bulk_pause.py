@@ -1,7 +1,5 @@
 """When a donor pauses its work for a fetch, on a virtual clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.driver.handlers.bulk_pause import BulkPause

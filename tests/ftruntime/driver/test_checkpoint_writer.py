@@ -1,7 +1,5 @@
 """Tests who marks and deletes checkpoints, also if their writer has died, and that no save waits for it."""
 
-from __future__ import annotations
-
 import queue
 import threading
 import time

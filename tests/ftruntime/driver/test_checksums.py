@@ -1,7 +1,5 @@
 """Tests that checksums detect every flipped bit, and that non-finite numbers are found."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

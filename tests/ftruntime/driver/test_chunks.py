@@ -1,7 +1,5 @@
 """Tests how chunks travel: joined, without copies, over replaced connections, and in long queues."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace

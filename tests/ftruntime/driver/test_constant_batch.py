@@ -1,7 +1,5 @@
 """Real processes with a constant batch: survivors add the samples of the dead to the gradients they have."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest

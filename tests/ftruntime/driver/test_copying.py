@@ -1,7 +1,5 @@
 """Tests that an abandoned copy of the state delays nothing."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

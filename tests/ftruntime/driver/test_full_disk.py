@@ -1,8 +1,6 @@
 """Fills the disk during a checkpoint. Training must go on, and no partial checkpoint may count as
 complete."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

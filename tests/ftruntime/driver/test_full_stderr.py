@@ -1,7 +1,5 @@
 """A rank whose standard error is a full disk ends as it would without, and never hangs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

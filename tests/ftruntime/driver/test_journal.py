@@ -1,7 +1,5 @@
 """A journal on a disk that fills up can be read, and goes on when there is room."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

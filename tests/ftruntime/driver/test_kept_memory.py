@@ -1,7 +1,5 @@
 """Tests that unused memory is released at once, and that garbage collection at any moment does no harm."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import mmap

@@ -1,8 +1,6 @@
 """Tests that a store client with its own thread delivers the last requests of a process that exits
 cleanly."""
 
-from __future__ import annotations
-
 import msgspec
 
 from examples.backends.acme.store import SqliteBackend

@@ -1,7 +1,5 @@
 """Hung threads, waits without end, forked children, and logs that would grow for ever."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,8 +1,6 @@
 """Tests connections between ranks: a death is reported as a loss, a reset as a transient error, and neither
 twice."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

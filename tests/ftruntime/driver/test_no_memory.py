@@ -1,7 +1,5 @@
 """Where there is no memory for a copy of the state, a checkpoint is skipped and the training goes on."""
 
-from __future__ import annotations
-
 import threading
 
 import msgspec

@@ -1,7 +1,5 @@
 """One real process of three replicas computes an infinite gradient: the step is tried again without it."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

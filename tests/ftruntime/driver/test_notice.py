@@ -1,7 +1,5 @@
 """SIGTERM some time before the end, as schedulers send it: a job started again has lost no step."""
 
-from __future__ import annotations
-
 import re
 import signal
 import threading

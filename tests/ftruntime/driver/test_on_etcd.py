@@ -1,7 +1,5 @@
 """Real processes whose register is in an etcd that dies under them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

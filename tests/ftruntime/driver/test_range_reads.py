@@ -1,7 +1,5 @@
 """A job of real processes that sums by FTAR: on which path a returning replica gets the state."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The files of many ranks are spread over folders, and are read only when they have changed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from pathlib import Path

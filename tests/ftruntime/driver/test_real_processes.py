@@ -1,7 +1,5 @@
 """Real processes, real sockets, real deaths: three replicas of two ranks, judged by the checker."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """One real process of three replicas computes a wrong bit in every gradient, and then another one once."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

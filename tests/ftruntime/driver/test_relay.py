@@ -1,7 +1,5 @@
 """Only the first rank of a replica is connected to the store; the others hear of it from their parents."""
 
-from __future__ import annotations
-
 import msgspec
 import psutil
 import pytest

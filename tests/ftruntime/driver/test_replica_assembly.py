@@ -1,7 +1,5 @@
 """A replica registers when all of its ranks are there, and names those that are not."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

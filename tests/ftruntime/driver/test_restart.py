@@ -1,7 +1,5 @@
 """All replicas are lost at once: the job goes on from its newest checkpoint, once that can be read."""
 
-from __future__ import annotations
-
 import signal
 
 import msgspec

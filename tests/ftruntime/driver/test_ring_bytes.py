@@ -1,7 +1,5 @@
 """The data plane on the host: sums of real bytes, to the bit, whatever the sizes."""
 
-from __future__ import annotations
-
 import gc
 from collections import deque
 

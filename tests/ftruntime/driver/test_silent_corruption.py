@@ -1,7 +1,5 @@
 """A bit flips in the parameters of one real process of three replicas, and nobody is told."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

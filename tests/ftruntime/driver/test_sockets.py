@@ -1,7 +1,5 @@
 """Where each kind of job listens, and which sockets a forked child keeps. See also test_schedulers.py."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

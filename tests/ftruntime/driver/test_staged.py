@@ -1,7 +1,5 @@
 """Tests how a rank receives the ranges of a state from several donors, sometimes the same range twice."""
 
-from __future__ import annotations
-
 import queue
 import threading
 

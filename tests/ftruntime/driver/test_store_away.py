@@ -1,7 +1,5 @@
 """A rank whose store cannot be reached says so, and goes on trying."""
 
-from __future__ import annotations
-
 import socket
 import time
 

@@ -1,7 +1,5 @@
 """Tests that a reported death ends the round of an all-reduce back end, since RDMA sends no reset."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

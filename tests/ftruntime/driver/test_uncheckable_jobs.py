@@ -1,7 +1,5 @@
 """Ranks stop writing journals once ``fthsdp check`` cannot judge their job, and not before."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A small model without torch: least squares on the frequencies of bytes, by a real optimizer step."""
 
-from __future__ import annotations
-
 import numpy as np
 
 ELEMENTS = 96

@@ -5,8 +5,6 @@ might read it. Tests inject faults through ``Net``: damage, duplication, delay, 
 process.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections import deque

@@ -6,8 +6,6 @@ A thread does the kernel's work; streams, events, the allocator and everything a
 as on a GPU.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 from concurrent.futures import ThreadPoolExecutor

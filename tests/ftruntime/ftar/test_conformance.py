@@ -1,7 +1,5 @@
 """Each back end of FTAR does what any all-reduce across replicas must."""
 
-from __future__ import annotations
-
 import pytest
 
 from conformance.allreduce import AllReduceConformance

@@ -1,8 +1,6 @@
 """One-sided reads between processes on nixl, while the peer is stopped or killed. UCX is kept to TCP,
 on which a read needs the peer to run."""
 
-from __future__ import annotations
-
 import ctypes
 import queue
 import signal

@@ -1,7 +1,5 @@
 """Tests the rendezvous at which the members of a round meet before a collective."""
 
-from __future__ import annotations
-
 import weakref
 
 import pytest

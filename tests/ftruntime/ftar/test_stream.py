@@ -1,7 +1,5 @@
 """What a GPU's stream does, as far as that can be seen without one."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 

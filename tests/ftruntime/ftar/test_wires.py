@@ -1,7 +1,5 @@
 """Runs the wire conformance suite on each of FTAR's wires, with further tests for nixl."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each life gets the first hang that has not struck yet, and notes that in a file.
 On the stand-in for CUDA, the kind ``cuda-ERROR-XID-THEN`` breaks the rank's GPU instead.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import random

@@ -1,7 +1,5 @@
 """Runs ``hanging_job.py`` on four nodes, and notes which host the launcher blames for each hang."""
 
-from __future__ import annotations
-
 import secrets
 from pathlib import Path
 from typing import NamedTuple

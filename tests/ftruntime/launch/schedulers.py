@@ -1,7 +1,5 @@
 """Runs the examples for schedulers on hosts made of namespaces, shrunk to two replicas of two nodes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

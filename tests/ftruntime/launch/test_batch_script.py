@@ -1,7 +1,5 @@
 """The batch script for Slurm requeues its job at its time limit, and when it has lost the script's host."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

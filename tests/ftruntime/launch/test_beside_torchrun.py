@@ -1,7 +1,5 @@
 """Each line runs under torchrun and under ``fthsdp launch``, so that torchrun gives the expected values."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Kills real processes near the end of a job. All replicas must exit cleanly with the same state."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """``--on-gpu-loss shrink`` at the launcher, with ``sleep`` for ranks: who starts where, and who grows."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """Failures that the job does not get past end it, others never do, and all lost time is accounted for."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

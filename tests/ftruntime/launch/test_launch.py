@@ -1,7 +1,5 @@
 """What ``python -m ftruntime.launch`` refuses before anything is started, and when it gives up."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """A launcher and its nodes on one loop, with ``sleep`` for ranks: who runs where after each event."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import time

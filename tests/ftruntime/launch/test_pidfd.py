@@ -1,7 +1,5 @@
 """Seeing a process end, with and without the help of Python's own library."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from multiprocessing.connection import wait

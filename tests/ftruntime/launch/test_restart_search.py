@@ -1,8 +1,6 @@
 """Searches the restart policy: a job that progresses is never ended, one that cannot always is, and a
 preemption costs no retry. The models know only what happened, and none of the policy's counts."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """The examples for schedulers. ``benchmarks/cluster/schedulers.py`` runs those that need Slurm or Ray."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

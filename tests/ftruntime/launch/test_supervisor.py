@@ -1,7 +1,5 @@
 """The rules for restarting, giving up, shrinking and growing, without processes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

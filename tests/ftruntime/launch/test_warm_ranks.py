@@ -1,7 +1,5 @@
 """Ranks that are forked from a warm process behave as new processes do, and see every edit."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

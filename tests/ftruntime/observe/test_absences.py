@@ -1,7 +1,5 @@
 """When the log warns that a job has trained mostly without a replica."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

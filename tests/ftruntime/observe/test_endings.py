@@ -1,7 +1,5 @@
 """``fthsdp launch`` and ``fthsdp status`` agree on each way in which a job can end."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

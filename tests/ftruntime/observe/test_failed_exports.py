@@ -1,7 +1,5 @@
 """The status of a job whose script fails after its loop agrees with the launcher, which fails."""
 
-from __future__ import annotations
-
 import atexit
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Idle connections neither use up the live page's process nor keep readers out."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import urllib.request

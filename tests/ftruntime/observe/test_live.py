@@ -1,7 +1,5 @@
 """A job of real processes, seen from outside: status, metrics and log through a kill and a return."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

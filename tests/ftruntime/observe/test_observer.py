@@ -1,7 +1,5 @@
 """What is derived from events and effects, and where it goes; no process, no clock."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

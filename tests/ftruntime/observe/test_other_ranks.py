@@ -1,7 +1,5 @@
 """Ranks that do not talk to the store report the same rounds as their leader."""
 
-from __future__ import annotations
-
 from ftruntime.observe import Observer
 from ftruntime.protocol.ids import MemberId
 from tests.ftruntime.protocol.builders import job

@@ -1,7 +1,5 @@
 """The status page draws a job's past from its folder."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

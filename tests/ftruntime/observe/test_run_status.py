@@ -1,7 +1,5 @@
 """The status of a job that has stalled, ended or died, in the terminal and on the page."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Tests the live page of a job: what it sends, and who may read it."""
 
-from __future__ import annotations
-
 import json
 import time
 import urllib.error

@@ -1,7 +1,5 @@
 """A return is split into phases, which the log and the status show."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.observe import start_phases

@@ -1,7 +1,5 @@
 """The chart of replicas by steps, which dry runs and crash tests print."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 

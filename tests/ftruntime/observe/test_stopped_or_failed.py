@@ -1,7 +1,5 @@
 """A job that has failed is not shown as stopped on request, even if its last step is saved."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 from functools import partial

@@ -1,7 +1,5 @@
 """A real rank becomes slower than the timeouts allow: it is named, and stops costing the others rounds."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,8 +1,6 @@
 """Tests that text from scripts and peers is displayed literally and never interpreted, and that the token
 file is private."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

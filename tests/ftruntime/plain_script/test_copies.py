@@ -1,7 +1,5 @@
 """A launched script that trains without joining the job is stopped at its first optimizer step."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

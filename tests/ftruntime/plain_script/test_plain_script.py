@@ -1,7 +1,5 @@
 """A script that was written for torchrun runs unchanged under the launcher, as a job of one replica."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ A state has the name ``L<step>`` after step 0, so a failing test reads as a stor
 contributes to every step unless said otherwise: stream r of replica r is ``step * SAMPLES`` far.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """A harness for one leader. The test plays its ranks and the store, with constructed heads and answers."""
 
-from __future__ import annotations
-
 from ftruntime.protocol import messages as m
 from ftruntime.protocol import store
 from ftruntime.protocol.effects import Exit, Note, SetTimer, StoreCall

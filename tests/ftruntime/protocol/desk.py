@@ -1,7 +1,5 @@
 """A harness for the store session of replica 1, in which the test plays the store."""
 
-from __future__ import annotations
-
 from ftruntime.protocol import store
 from ftruntime.protocol.effects import Exit, StoreCall
 from ftruntime.protocol.intent import Intent, Want

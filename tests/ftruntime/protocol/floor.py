@@ -1,7 +1,5 @@
 """A harness for ranks without leaders, with FIFO links and a data plane that moves only numbers."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from ftruntime.protocol import messages as m

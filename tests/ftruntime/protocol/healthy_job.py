@@ -1,7 +1,5 @@
 """Runs the protocol's leaders in one process, without failures, and counts what a step asks of them."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any

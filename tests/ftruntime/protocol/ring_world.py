@@ -5,8 +5,6 @@ order of delivery. The data plane checks what hardware would not: that a slot is
 is in use.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 

@@ -1,8 +1,6 @@
 """Tests ``advance``: how a round is committed or closed, and which role each replica gets in the next
 plan."""
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

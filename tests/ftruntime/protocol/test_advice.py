@@ -1,8 +1,6 @@
 """Tests when a leader should close an unfinished round. These rules affect only waiting times, never
 safety."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

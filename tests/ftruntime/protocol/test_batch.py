@@ -1,8 +1,6 @@
 """Tests how a constant batch is split: a step trains the same samples with any replicas, and a retry keeps
 the survivors' samples."""
 
-from __future__ import annotations
-
 from itertools import product
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests which accused replicas are excluded from plans, and for how many rounds."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

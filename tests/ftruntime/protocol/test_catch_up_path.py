@@ -1,7 +1,5 @@
 """Tests the rules by which a catcher gets from its fetched state and held rounds to the end of the chain."""
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

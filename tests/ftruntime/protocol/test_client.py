@@ -1,7 +1,5 @@
 """Tests the store client: its view only moves forward, and its requests may stay unanswered."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import store

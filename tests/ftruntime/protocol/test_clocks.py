@@ -1,7 +1,5 @@
 """Tests that a clock which jumps back delays nothing by more than one further timeout."""
 
-from __future__ import annotations
-
 from ftruntime.protocol.congestion import Tier, fresh_window
 from ftruntime.protocol.effects import Send, SetTimer
 from ftruntime.protocol.geometry import geometry

@@ -1,7 +1,5 @@
 """Tests how a rank compares its state checksums with its peers', and how non-finite gradients are handled."""
 
-from __future__ import annotations
-
 from ftruntime.protocol.advance import Next, advance
 from ftruntime.protocol.comparison import Comparison, Verdict
 from ftruntime.protocol.effects import Checksum, Send, SetTimer

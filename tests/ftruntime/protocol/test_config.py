@@ -1,7 +1,5 @@
 """Tests the job configuration, and the exact text of each of its error messages."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests the congestion window: its initial size, growth and shrinking."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

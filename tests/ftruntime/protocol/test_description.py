@@ -1,7 +1,5 @@
 """A process that does not fit the job names the settings that differ, and one without a state fetches it."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The donor's side of a fetch, alone and together with catchers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

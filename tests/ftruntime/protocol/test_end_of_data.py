@@ -1,7 +1,5 @@
 """A job whose streams have ends is over with the commit that trains the last sample."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,8 +1,6 @@
 """Tests the end of a job: a lost last step is trained again, and replicas wait a bounded time to hand the
 last state to others."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,8 +1,6 @@
 """Ends jobs amid random deaths, restarts and lost answers. Every replica that can finish cleanly must do
 so."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests all-reduces that run outside the protocol: what a rank reports about them, and that one crash loses
 no commit."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,8 +1,6 @@
 """Tests the catcher's side of a fetch: each transition, every event order of a small fetch, and random large
 ones."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

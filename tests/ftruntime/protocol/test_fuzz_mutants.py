@@ -1,7 +1,5 @@
 """Mutants: the table fits the sources, one is caught and one survives, and bad input is one line."""
 
-from __future__ import annotations
-
 import importlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how a rank combines the votes and answers of its subtree."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Chunk numbers and bytes: the formulas of design 3.4 against counting."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A job goes back no further than it must, says so, and waits for a checkpoint that nobody can read."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import messages as m

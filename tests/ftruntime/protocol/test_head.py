@@ -1,7 +1,5 @@
 """Tests what a head says about the fate of a plan, and which earlier heads it descends from."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,8 +1,6 @@
 """Tests intents, the changes that a leader wants to make to the head, against the newest head that it has
 seen."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import store

@@ -1,8 +1,6 @@
 """Tests a contributor's round through the leader's public methods, covering each row of the table in
 ``run.py``."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import messages as m

@@ -1,7 +1,5 @@
 """Tests the leader of a replica that catches up: it fetches, holds, installs and applies, or starts again."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

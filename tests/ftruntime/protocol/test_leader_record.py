@@ -1,7 +1,5 @@
 """Tests a leader's record in the store: its ``as_of`` round in each state, and when it is written."""
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

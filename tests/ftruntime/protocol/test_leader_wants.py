@@ -1,8 +1,6 @@
 """Tests a leader's requests other than commits (closing a round, recovery and checkpoints), and its
 timers."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import messages as m

@@ -1,7 +1,5 @@
 """Tests a replica that is asked to leave: it exits between two steps, and never while others depend on it."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import messages as m

@@ -1,8 +1,6 @@
 """Tests the assignment of data streams to contributors: it is stable, bounds the lag of a stream, and depends
 only on ledger and contributors (design 3.1)."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

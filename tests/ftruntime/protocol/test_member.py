@@ -1,7 +1,5 @@
 """Tests one rank's rounds through a whole ``Member``, covering each row of the table in ``share.py``."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

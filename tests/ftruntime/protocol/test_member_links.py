@@ -1,8 +1,6 @@
 """Tests a rank's handling of early and late messages, retained gradients, taps, zero contributions and its
 own errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import messages as m

@@ -1,8 +1,6 @@
 """Tests a replica whose script pauses for other work: the others do not wait for it, and it is not
 restarted."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from ftruntime.protocol import messages as m

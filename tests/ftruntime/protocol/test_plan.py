@@ -1,7 +1,5 @@
 """What a plan is, and that lineage depends on every part of what is committed."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

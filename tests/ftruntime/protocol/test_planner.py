@@ -1,7 +1,5 @@
 """Tests the planner: kinds of plans, divisors and donors, and that all leaders compute the same plan."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

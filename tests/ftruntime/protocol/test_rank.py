@@ -1,7 +1,5 @@
 """Tests ``Rank``, the state machine of one process: a member, and at position 0 also the replica's leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import events as e

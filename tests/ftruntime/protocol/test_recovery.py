@@ -1,8 +1,6 @@
 """Tests rollbacks (``recover``), the recording of checkpoints, and rebuilding the head after the store lost
 its data."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

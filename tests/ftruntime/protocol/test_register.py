@@ -1,7 +1,5 @@
 """Tests the effect of each request on the register, the store's state machine, in isolation."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import store

@@ -1,7 +1,5 @@
 """Tests a job's first head (genesis), and the registration of replicas."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol.config import Origin, check

@@ -1,7 +1,5 @@
 """Tests each transition and rule of the ring all-reduce at a single rank."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """Runs whole rings with events in random order. Every member must get the same, correct sums."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Every rule with an id in protocol/README.md has a mutant that breaks it, or a reason why it has none."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the transition table of a contributor's round."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

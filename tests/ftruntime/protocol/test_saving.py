@@ -1,7 +1,5 @@
 """One rule of turns, retries and deadlines serves every reason to save."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import messages as m

@@ -1,7 +1,5 @@
 """Tests a leader's session with the store: each row of its table, and lost answers."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,8 +1,6 @@
 """Tests a store that comes back empty or older: leaders report the newest head that they saw until it is
 rebuilt."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ftruntime.protocol import store

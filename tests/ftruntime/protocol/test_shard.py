@@ -1,7 +1,5 @@
 """Tests a rank's shard of the state: its phases, and fetching, restoring, serving and saving it."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

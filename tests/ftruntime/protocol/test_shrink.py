@@ -1,7 +1,5 @@
 """A shrunk replica gets the samples that it can train in time, and grows without failing a round."""
 
-from __future__ import annotations
-
 import math
 import random
 

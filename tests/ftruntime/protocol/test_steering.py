@@ -1,7 +1,5 @@
 """An operator's orders as functions of the head, skipped samples, and milestones."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

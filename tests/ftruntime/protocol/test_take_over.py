@@ -1,7 +1,5 @@
 """A stopped job continues under another configuration; a running one, or one that has moved on, does not."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,8 +1,6 @@
 """Tests both ends of a tap, which forwards sums to a catcher: each transition, every event order of a small
 round, and random large ones."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

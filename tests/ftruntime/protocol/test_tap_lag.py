@@ -1,7 +1,5 @@
 """Tests what happens when a catcher gets the sums more slowly than the contributors make them."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import messages as m

@@ -1,7 +1,5 @@
 """Tests the task that a plan assigns to each replica."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol.ledger import SampleRange

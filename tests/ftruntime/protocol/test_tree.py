@@ -1,7 +1,5 @@
 """The tree over the ranks of a replica, against plain counting."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """One leader commits a step, and what a step costs grows no faster than the number of replicas."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Leaders compare the settings of their coming update: those that differ exit before any commit."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from ftruntime.protocol import store

@@ -1,7 +1,5 @@
 """When two results agree, and what a refusal says."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -3,8 +3,6 @@
 A script runs in this process, with a stand-in for the Trainer that asks the real code which job it is.
 """
 
-from __future__ import annotations
-
 import itertools
 import runpy
 import shutil

@@ -1,7 +1,5 @@
 """Real etcd servers on loopback: one, or a cluster."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import importlib.util

@@ -1,7 +1,5 @@
 """The embedded store carries out what a client has asked before it drains and closes."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import select

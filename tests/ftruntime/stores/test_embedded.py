@@ -1,7 +1,5 @@
 """Runs the store conformance suite on the embedded store, with further tests of its log."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import itertools

@@ -1,7 +1,5 @@
 """Runs the store conformance suite on etcd, with further tests of clusters and compaction."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What status learns from an etcd that refuses requests."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

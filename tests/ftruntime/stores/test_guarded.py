@@ -1,7 +1,5 @@
 """Who can use a guarded TCPStore."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """What the store and a leader do for one rank's endpoint does not depend on the number of ranks."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

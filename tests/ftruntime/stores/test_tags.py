@@ -1,7 +1,5 @@
 """Messages keep their tags when classes are renamed: a store or a client may be of the first release."""
 
-from __future__ import annotations
-
 from ftruntime.driver.peers.operator import OperatorReply, OperatorRequest
 from ftruntime.stores.embedded import Reply, Request
 

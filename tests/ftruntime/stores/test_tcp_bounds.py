@@ -1,7 +1,5 @@
 """Tests that calls to a TCPStore time out, although torch itself waits as long as the connection is open."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests hosts that vanish without sending any packet to close their connections."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests which damage to the write-ahead log counts as a torn write after a power cut, and which is
 refused."""
 
-from __future__ import annotations
-
 import gc
 import random
 import tracemalloc

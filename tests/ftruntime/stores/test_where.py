@@ -1,7 +1,5 @@
 """Tests the valid values of FTHSDP_STORE, and the one-line errors for invalid ones."""
 
-from __future__ import annotations
-
 import importlib.util
 
 import pytest

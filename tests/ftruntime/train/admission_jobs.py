@@ -1,8 +1,6 @@
 """The forked jobs of ``test_admission.py``: ``python -m tests.ftruntime.train.admission_jobs FOLDER
 NAME...``."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Starts ``alone_rank.py`` without ``fthsdp launch``, and takes it through its kill and its SIGTERM."""
 
-from __future__ import annotations
-
 import re
 import sys
 import threading

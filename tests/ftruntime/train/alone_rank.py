@@ -4,8 +4,6 @@ With ``faults``, the last rank is killed in step 13, and all ranks wait for SIGT
 directory gets ``starts`` (the step from which each start went on) and ``weights``.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

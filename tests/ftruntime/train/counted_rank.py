@@ -5,8 +5,6 @@ With ``--as-large``, a replica of a few ranks takes the code paths of a very lar
 ``--no-shards-sent``, FSDP's all-gather and reduce-scatter move nothing, as on a mock GPU.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

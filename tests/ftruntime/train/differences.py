@@ -1,7 +1,5 @@
 """A running job of which one replica is restarted with a difference, which is a real edit of a file."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

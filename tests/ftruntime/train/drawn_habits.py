@@ -6,8 +6,6 @@ A name is a seed, or habits joined by "+". Each rank compares its weights with t
 what it has counted to ``counts.jsonl``. Branches depend on the step and the samples, so ranks differ in them.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

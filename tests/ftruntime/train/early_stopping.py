@@ -1,7 +1,5 @@
 """A job that stops early, by ``job.stop()`` or by ``break``. Each rank writes what it has seen to a file."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

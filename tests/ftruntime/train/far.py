@@ -5,8 +5,6 @@ The host's memory counts as a device's, with streams and events that are always 
 ``OnDevice`` runs, and whatever the runtime does otherwise where it cannot look into gradients and states.
 """
 
-from __future__ import annotations
-
 import contextlib
 import runpy
 import sys

@@ -1,7 +1,5 @@
 """Runs ``python train.py`` for the tests that have the mark ``FORKS``, and reads what it has printed."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

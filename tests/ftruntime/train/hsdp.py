@@ -1,7 +1,5 @@
 """Trains the same batches with fthsdp and with torch's own HSDP, and compares the parameters."""
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

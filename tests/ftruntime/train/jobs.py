@@ -4,8 +4,6 @@
 Ranks are forked from this process, so torch is imported once. Tests judge what the jobs leave in FOLDER.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

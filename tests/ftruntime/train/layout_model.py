@@ -1,7 +1,5 @@
 """A small transformer with experts, and each kind of parallelism applied to it with torch's own tools."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh

@@ -1,7 +1,5 @@
 """A model for ``shrink_jobs.py`` whose tensor-parallel layers are padded."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from unittest import mock

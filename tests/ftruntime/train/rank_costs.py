@@ -1,7 +1,5 @@
 """Runs the job of ``counted_rank.py``, and reads what its ranks have used."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

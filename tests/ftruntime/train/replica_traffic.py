@@ -1,7 +1,5 @@
 """Checks at each of two ranks what the replica all-reduces in a step, and which gradients come of it."""
 
-from __future__ import annotations
-
 import gc
 from functools import cache
 from itertools import product

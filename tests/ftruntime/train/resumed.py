@@ -4,8 +4,6 @@ FOLDER``.
 Each launch leaves NAME.out, NAME.status and NAME.jsonl in FOLDER, for ``test_resume.py`` to judge.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The arguments with which tests run the examples, and the comparison of their results."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

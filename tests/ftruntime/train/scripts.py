@@ -1,7 +1,5 @@
 """Small training scripts that run in the test's own process, as they do without a launcher."""
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset

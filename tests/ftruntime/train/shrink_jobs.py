@@ -1,7 +1,5 @@
 """Jobs of ``examples/shrink.py`` in which replica 1 loses GPUs by ``kill -9``, and what they leave behind."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

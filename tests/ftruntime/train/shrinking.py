@@ -1,8 +1,6 @@
 """Jobs whose replicas shrink: ``python -m tests.ftruntime.train.shrinking FOLDER NAME...`` runs and judges
 them."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,8 +1,6 @@
 """``python -m tests.ftruntime.train.slow_rank FOLDER``: one FSDP job twice, the second time with a slow
 rank."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

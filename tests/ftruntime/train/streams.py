@@ -4,8 +4,6 @@ Work is done at once, on the processor. Whether it would be right on a GPU, wher
 worked out from the events alone: an access to memory that no event orders after an earlier one is a race.
 """
 
-from __future__ import annotations
-
 import itertools
 import weakref
 

@@ -1,7 +1,5 @@
 """Tests the device on which a rank trains."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from unittest import mock

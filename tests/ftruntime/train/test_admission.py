@@ -1,7 +1,5 @@
 """Under the real launcher, a replica trains only if it computes what the job does."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A large replica agrees on small values along a tree. Its ranks are forks here, and talk over real gloo."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import multiprocessing

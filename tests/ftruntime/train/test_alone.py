@@ -1,7 +1,5 @@
 """A script without ``fthsdp launch`` is a job of one replica, which resumes exactly when it is restarted."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import runpy

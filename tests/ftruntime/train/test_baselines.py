@@ -1,7 +1,5 @@
 """Which warm-ups overrule which, and which files count as written."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Constant batch, stragglers and recomputed gradients under the Trainer."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

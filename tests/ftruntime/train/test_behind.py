@@ -1,8 +1,6 @@
 """Tests an update that overlaps a copy of the state: the copy has the old state, and the update gives the
 same bits."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

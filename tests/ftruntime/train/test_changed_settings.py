@@ -1,7 +1,5 @@
 """Settings that a script has changed are named, and win over a checkpoint's; the others do not."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import pytest

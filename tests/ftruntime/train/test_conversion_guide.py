@@ -1,7 +1,5 @@
 """The conversion guide's recipes work in a job of two replicas whose main one is killed and comes back."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A job of two replicas that stops early has one main rank."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What training carries outside the state is refused by its name. ``honest_programs.py`` has the rest."""
 
-from __future__ import annotations
-
 import copy
 import re
 import runpy

@@ -1,7 +1,5 @@
 """The body sees the gradients of a plain loop, and the update follows their weighted mean."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.distributed.fsdp import fully_shard

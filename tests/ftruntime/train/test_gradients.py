@@ -1,7 +1,5 @@
 """Buckets hold what plain torch computes, whichever parameters a step uses, and none changes once sent."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

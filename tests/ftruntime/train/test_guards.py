@@ -1,7 +1,5 @@
 """Tests that leftover lines of an ordinary training loop are refused in one line, before any update."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import nullcontext

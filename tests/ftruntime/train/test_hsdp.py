@@ -1,7 +1,5 @@
 """Without failures the runtime trains what torch's own HSDP trains, to the bit."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.ftruntime.train.hsdp import compare

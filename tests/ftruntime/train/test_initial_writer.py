@@ -1,7 +1,5 @@
 """One replica writes the initial state for the job, and another does if that one fails, dies or hangs."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """A ``Job`` trains from submitted gradients what a plain loop trains, and refuses a wrong use in one line."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

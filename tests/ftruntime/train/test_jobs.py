@@ -1,7 +1,5 @@
 """Ordinary scripts in real processes: through kills, pauses and mistakes (``jobs.py`` has the scripts)."""
 
-from __future__ import annotations
-
 import copy
 import difflib
 import json

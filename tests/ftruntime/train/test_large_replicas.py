@@ -1,7 +1,5 @@
 """What a rank uses does not grow with its replica. A few ranks take the code paths of a large one here."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """What a rank makes of its replica's mesh, and which meshes are refused. The other ranks are fake."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

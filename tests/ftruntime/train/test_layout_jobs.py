@@ -1,7 +1,5 @@
 """Parallel replicas in real processes, with a kill. The benchmarks compare, and exit 1 on a difference."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib.util import find_spec

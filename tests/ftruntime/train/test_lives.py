@@ -1,7 +1,5 @@
 """Tests how a replica learns its number of earlier starts from the store, and refuses a job that lacks it."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec

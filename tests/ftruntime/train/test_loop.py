@@ -1,7 +1,5 @@
 """The Trainer's loop trains what a plain loop trains, and its state is all that training changes."""
 
-from __future__ import annotations
-
 import copy
 import math
 import random

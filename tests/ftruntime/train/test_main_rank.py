@@ -1,7 +1,5 @@
 """``job.is_main`` names one rank in hooks, in the loop and after it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.processes import Processes

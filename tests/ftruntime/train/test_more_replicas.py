@@ -1,7 +1,5 @@
 """A job with iterable data that began as one replica gets more, if it has kept data streams for them."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

@@ -1,8 +1,6 @@
 """Tests optimizer state offloaded to the host: it gives the same bits, and each bucket's state arrives in
 time."""
 
-from __future__ import annotations
-
 import types
 
 import pytest

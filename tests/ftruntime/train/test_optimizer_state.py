@@ -1,7 +1,5 @@
 """Optimizers initialise themselves at their first real update, and their whole state travels."""
 
-from __future__ import annotations
-
 import collections
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Buckets leave during the backward pass, and the weights are the plain loop's whatever the script does."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

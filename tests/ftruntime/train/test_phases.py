@@ -1,7 +1,5 @@
 """A script with two Trainers trains what two plain loops train, whichever phase a replica dies in."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """A mean in a pipeline's own loss function is refused, and no loss that fits its weight is."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed as dist

@@ -1,7 +1,5 @@
 """Scripts that Slurm or the launcher starts in unusual ways give the model of the plain loop."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

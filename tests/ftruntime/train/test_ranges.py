@@ -1,7 +1,5 @@
 """A state of any size is handed over in ranges that a connection takes."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Each row replaces some parts of ``SCRIPT``. The first start is interrupted after five steps of eight.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """A rank restores a large checkpoint of other ranks or another layout rightly, and from a few files."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

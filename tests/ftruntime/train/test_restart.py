@@ -1,7 +1,5 @@
 """Every process of a job is killed. It begins anew from a checkpoint, with other replicas and ranks."""
 
-from __future__ import annotations
-
 import psutil
 import pytest
 

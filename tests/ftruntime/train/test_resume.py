@@ -1,8 +1,6 @@
 """A job continues in its folder with other settings, after a move, and without its parent
 (``resumed.py``)."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """The emulator tells the protocol what a real job does, so that what it measures and checks is what ships."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

@@ -1,8 +1,6 @@
 """Tests that learning-rate schedules continue identically in a replica that rejoined, and that others are
 refused."""
 
-from __future__ import annotations
-
 import functools
 import json
 import math

@@ -1,7 +1,5 @@
 """Pauses, named losses, metrics, ramps and custom samplers train what a plain loop trains."""
 
-from __future__ import annotations
-
 import copy
 import random
 import threading

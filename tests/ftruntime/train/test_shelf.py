@@ -1,7 +1,5 @@
 """Tests checkpoints of torch models: other tools can read them, and an incomplete one is never accepted."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import resource

@@ -1,7 +1,5 @@
 """Checkpoints with and without torch's format are kept as checkpoints must be."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

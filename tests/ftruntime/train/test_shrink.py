@@ -1,7 +1,5 @@
 """The parts of a shrunk replica, in one process. ``test_shrink_jobs.py`` has whole jobs."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """A seek that outlasts the watchdog's limit ends no replica, and each row is trained once."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that an adapter reads what its own job has stored, in a folder that several jobs share."""
 
-from __future__ import annotations
-
 import pytest
 
 from fthsdp import stored_values

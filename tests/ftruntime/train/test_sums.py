@@ -1,7 +1,5 @@
 """The example with other sums than those of the ring: when a replica is killed, the others sum on."""
 
-from __future__ import annotations
-
 import pytest
 
 from faultinject.checker import check

@@ -1,7 +1,5 @@
 """No trial of a requeued sweep gets another's model, and the guards spare sound loops."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

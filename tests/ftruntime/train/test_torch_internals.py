@@ -1,7 +1,5 @@
 """The list of torch's private names is complete, and a torch that lacks one is refused."""
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

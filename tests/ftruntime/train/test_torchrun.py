@@ -1,7 +1,5 @@
 """torchrun, one for each replica, as in docs/cluster.md: a rank is killed, and all end well."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

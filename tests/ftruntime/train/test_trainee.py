@@ -1,7 +1,5 @@
 """A torch model as the driver sees it: buckets, bytes of the state, updates, and what is refused."""
 
-from __future__ import annotations
-
 import functools
 from types import SimpleNamespace
 

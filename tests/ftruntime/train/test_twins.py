@@ -1,7 +1,5 @@
 """The plain twins of the examples run, and so does a script without a launcher."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

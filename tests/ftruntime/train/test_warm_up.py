@@ -1,7 +1,5 @@
 """Before a process joins it has made a whole first step, and its state is what it was."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A script with two phases that differ in data, optimizer and trained layers, and the same in plain torch."""
 
-from __future__ import annotations
-
 import os
 import signal
 from itertools import islice

@@ -1,7 +1,5 @@
 """Two ends of an authenticated connection in one process, on one loop that tests turn by hand."""
 
-from __future__ import annotations
-
 import time
 
 from ftruntime.protocol import messages as m

@@ -1,7 +1,5 @@
 """Frames over real sockets: order, payloads, limits, and how the end of a connection is seen."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

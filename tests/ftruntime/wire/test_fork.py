@@ -1,7 +1,5 @@
 """A forked child keeps no socket of its parent open: a worker of a DataLoader outlives a rank."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests the handshake against wrong tokens, other jobs, replays and silent peers."""
 
-from __future__ import annotations
-
 import os
 import socket
 import tomllib

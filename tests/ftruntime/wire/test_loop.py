@@ -1,7 +1,5 @@
 """Tests the event loop: calls from other threads, timers, and sleeping."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a host name is resolved at each dial, and that all of its addresses are tried."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

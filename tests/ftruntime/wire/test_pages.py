@@ -1,7 +1,5 @@
 """Tests payloads that are sent as references to their pages."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that a peer without the token can neither crash a listening process nor lock its members out."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

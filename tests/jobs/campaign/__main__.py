@@ -1,7 +1,5 @@
 """The command line of the campaign: ``python -m tests.jobs.campaign --help``."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

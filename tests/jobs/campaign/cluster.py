@@ -5,8 +5,6 @@
 ranks in its own way, which costs an import of torch; otherwise they are forks of the test's server.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

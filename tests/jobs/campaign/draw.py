@@ -1,7 +1,5 @@
 """Draws the model, optimizer, data, layout and settings of a training job."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The crash test of one drawn job, under drawn faults that fit its cluster."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Callable, Collection

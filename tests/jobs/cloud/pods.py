@@ -1,7 +1,5 @@
 """Runs the containers of the Kubernetes example as PID 1, each with a new address and an empty disk."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A job with ``--store`` continues after it has lost that store's content, or its folder."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The Kubernetes example, on pods that share nothing but a real S3 server."""
 
-from __future__ import annotations
-
 import json
 import re
 

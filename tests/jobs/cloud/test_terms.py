@@ -1,7 +1,5 @@
 """Which launcher owns a job, and what keeps the processes of an earlier one away from it."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import shutil

@@ -4,8 +4,6 @@ A method that takes time gets the virtual time ``now``, and returns the time at 
 if it never does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol
 

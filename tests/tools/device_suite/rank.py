@@ -1,7 +1,5 @@
 """Helpers of the device suite: a factory for the devices under test, and a rank that trains on a device."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Moves the chunks of a ring all-reduce between devices in one process, in place of a network."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -10,8 +10,6 @@
 Equal lineage means equal bits only if every device is deterministic and transfers states whole or not at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, ClassVar, Final
 

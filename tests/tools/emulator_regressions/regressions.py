@@ -1,7 +1,5 @@
 """Lists the regression cases. Each is a fault schedule ``NAME.json``, with job settings in ``NAME.toml``."""
 
-from __future__ import annotations
-
 from importlib import resources
 from pathlib import Path
 from typing import Final, NamedTuple

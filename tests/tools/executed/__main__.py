@@ -5,8 +5,6 @@ not run under a fault and has no reason in unexecuted.toml. Further options go t
     python -m tests.tools.executed --keep -k scaler
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

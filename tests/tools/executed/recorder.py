@@ -5,8 +5,6 @@ coverage saves its data at a process's exit, but faults end most processes of a 
 PYTEST_DONT_REWRITE
 """
 
-from __future__ import annotations
-
 import _thread
 import ctypes
 import json

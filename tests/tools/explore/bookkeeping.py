@@ -1,7 +1,5 @@
 """Discards what cannot affect a rank's behaviour, so that equivalent ranks get equal keys (``keys.py``)."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Collection

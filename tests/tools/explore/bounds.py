@@ -1,7 +1,5 @@
 """How far an exploration goes: the size of the job, where it starts, and how many faults it may have."""
 
-from __future__ import annotations
-
 from typing import Literal, TypeAlias
 
 import msgspec

@@ -9,8 +9,6 @@ A superseded process that keeps running (a zombie) receives nothing more from pe
 messages until it sees the connection reset. The zombie's connection to the store keeps working.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeAlias
 

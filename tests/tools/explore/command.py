@@ -1,7 +1,5 @@
 """The explorer's options and output."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -3,22 +3,19 @@
 ``copy.deepcopy`` would also copy the heads, plans and messages, which never change and are most of a state.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from ftruntime.protocol.geometry import Geometry
 
-T = TypeVar("T")
 OWN_PACKAGES = ("ftruntime.", "emulator.")
 
 
-def clone(thing: T) -> T:
+def clone[T](thing: T) -> T:
     """Return a copy of ``thing`` that shares nothing which the protocol changes."""
     copier = _copier(type(thing))  # type: ignore[arg-type]
     return thing if copier is None else copier(thing)

@@ -5,8 +5,6 @@ starve the job. Periodically, and whenever nothing is in flight, resets are deli
 their leases and pending messages, and launchers restart them. Timers fire when no other move is left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ftruntime.protocol.head import Status

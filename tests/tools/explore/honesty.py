@@ -1,7 +1,5 @@
 """Checks that what a replica writes about itself to the store matches the state on its device."""
 
-from __future__ import annotations
-
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s
 

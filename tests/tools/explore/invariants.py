@@ -5,8 +5,6 @@ store (``registers.py``). A *row* is an encoded job state, a *member* is one inc
 *seat* is the section of a row that holds that member's processes.
 """
 
-from __future__ import annotations
-
 from ftruntime.protocol.advance import Next
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import Lineage, MemberId

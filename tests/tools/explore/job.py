@@ -4,8 +4,6 @@
 of one incarnation of a replica.
 """
 
-from __future__ import annotations
-
 import enum
 from itertools import combinations
 from typing import Any

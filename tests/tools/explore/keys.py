@@ -10,8 +10,6 @@ items are omitted, because they can affect only diagnostics:
 * the order of sets and of the table of records, since the protocol sorts them or takes their minimum
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Describes the model checker's transitions in words, for printing the path to a violation."""
 
-from __future__ import annotations
-
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head

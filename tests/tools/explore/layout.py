@@ -4,8 +4,6 @@ A *seat* is the section of a row for one replica: the state of each rank, and th
 store. If replaced processes may keep running (zombies), each replica has a second seat for them.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from ftruntime.protocol.ids import Address, Replica

@@ -3,8 +3,6 @@
 A job that comes to rest for good, or runs on without such a commit, is stuck.
 """
 
-from __future__ import annotations
-
 from ftruntime.protocol.ids import MemberId
 
 from .fair import Fair

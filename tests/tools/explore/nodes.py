@@ -12,8 +12,6 @@ transitions recur throughout a search.
   Retries of these calls after a time-out are not explored, since they only write the same record again.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from ftruntime.protocol import events as e

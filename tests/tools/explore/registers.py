@@ -3,8 +3,6 @@
 Each distinct content of the store gets a number, by which the methods refer to it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

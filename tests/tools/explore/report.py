@@ -1,7 +1,5 @@
 """Holds and formats the model checker's results: its statistics, and any violation."""
 
-from __future__ import annotations
-
 import msgspec
 
 from .bounds import Bounds

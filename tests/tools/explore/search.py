@@ -5,8 +5,6 @@ Visited states are stored as 16-byte digests. The path to a state is rebuilt fro
 Each job is searched with leaders that rely on a launcher, and then with leaders that have none.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from array import array

@@ -14,8 +14,6 @@ ending     all replicas have begun the job's last step, which they are to save
 unsaved    the same without ``save_last``
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from ftruntime.protocol.ids import Address, Replica

@@ -1,15 +1,11 @@
 """Interning: equal values get equal numbers, so the state of a job is a row of small integers."""
 
-from __future__ import annotations
-
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from .keys import key
 
-T = TypeVar("T")
 
-
-class Table(Generic[T]):
+class Table[T]:
     """Interns immutable objects as numbers from 1. The number 0 stands for no object."""
 
     def __init__(self) -> None:

@@ -1,8 +1,6 @@
 """Decodes a job's state for the model checker, and lists the events that can happen next without a fault or a
 timeout, such as the delivery of a message."""
 
-from __future__ import annotations
-
 from typing import Any, TypeAlias
 
 from ftruntime.protocol.head import Head

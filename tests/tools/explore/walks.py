@@ -7,8 +7,6 @@ quickly (Burckhardt et al., "A randomized scheduler with probabilistic guarantee
 occur at a rate drawn for each walk. The final state must lead to a commit by all replicas.
 """
 
-from __future__ import annotations
-
 import random
 
 from .job import ExploredJob, Move, Row

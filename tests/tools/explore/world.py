@@ -6,8 +6,6 @@ hand, an exploration takes every order. The protocol is the real one; ``emulator
 under virtual time.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import NamedTuple
 

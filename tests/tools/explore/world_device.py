@@ -4,8 +4,6 @@ A chunk is the sorted tuple of (replica, base lineage, ranges) that have been ad
 shows as a wrong tuple. Answers to commands are queued in ``pending`` until the world delivers them.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 

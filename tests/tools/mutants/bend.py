@@ -1,7 +1,5 @@
 """An import hook that substitutes mutated source for some modules."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader

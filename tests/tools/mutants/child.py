@@ -4,8 +4,6 @@ The *budget* is the fuzzing schedules that may be run. A *killing case* is the s
 mutant before, and a *regression* is a stored schedule that needs one rule.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``python -m tests.tools.mutants``: options and output."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Explores the event orders of a few small jobs with a mutant that fuzzing did not catch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ Which cases a campaign draws changes with the seed and with the fuzzer. A killin
 whatever is drawn, so the verdict of a run of the mutants does not depend on luck, and needs no long search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final

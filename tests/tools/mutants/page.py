@@ -1,7 +1,5 @@
 """Renders the results of mutation testing as a Markdown page."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from emulator.virtual.results.summary import release

@@ -1,7 +1,5 @@
 """Replays the regression schedules on a mutant that fuzzing and model checking did not catch."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

@@ -1,7 +1,5 @@
 """Reads the source edits of each mutant: ``table.toml`` for the protocol, and others for the runtime."""
 
-from __future__ import annotations
-
 from importlib import resources
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads and replays the regression schedules in ``schedules/`` (see README.md beside this file)."""
 
-from __future__ import annotations
-
 import tomllib
 from contextlib import suppress
 from datetime import date

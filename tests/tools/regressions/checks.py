@@ -1,7 +1,5 @@
 """Checks a simulated job's safety invariants after every event while a regression schedule is replayed."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, TypeAlias
 
 from ftruntime.protocol.head import Commit, Head, Status

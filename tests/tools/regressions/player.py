@@ -42,8 +42,6 @@ Events happen in turns: everything that can happen at the start of a turn happen
 get a turn only when nothing else is in flight. Round 1 of a job only waits for replicas; round 2 is step 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TypeAlias
 

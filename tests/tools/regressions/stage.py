@@ -4,8 +4,6 @@ A *zombie* is a process that keeps running after it was replaced. It is stored u
 ``OLD``. It can still reach the store, but has no connection to other replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

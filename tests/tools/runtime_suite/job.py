@@ -5,8 +5,6 @@ one-hot, and updates add the sum of gradients over all replicas. So the paramete
 was applied, independently of what the runtime reports.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from itertools import pairwise

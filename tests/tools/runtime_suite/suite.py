@@ -11,8 +11,6 @@
 Each test runs a job of its own, with real processes and real deaths.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """A job run by several workers that are threads of this process: many, and quick to start."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from typing import Any

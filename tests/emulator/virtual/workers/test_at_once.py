@@ -1,8 +1,6 @@
 """Tests that two simultaneous or nearly simultaneous faults give the same trace with any number of
 workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

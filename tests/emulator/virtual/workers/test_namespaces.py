@@ -1,7 +1,5 @@
 """Two network namespaces as two machines: torchrun on each, one job, the trace of one process."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests how ring positions are divided among workers, and how soon one worker can affect another."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Whatever happens, several workers leave the trace that one leaves."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st

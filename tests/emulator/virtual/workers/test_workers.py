@@ -1,7 +1,5 @@
 """Workers as processes over gloo: the same trace, one clear line for what goes wrong, nothing left behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

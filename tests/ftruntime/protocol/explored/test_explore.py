@@ -1,7 +1,5 @@
 """Explores small jobs exhaustively, and tests that planted bugs are found."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -1,7 +1,5 @@
 """Partitions, zombies, lost stores and early closes in explored jobs, and long random orders of events."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol import register

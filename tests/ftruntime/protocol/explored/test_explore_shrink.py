@@ -1,7 +1,5 @@
 """A replica shrinks and grows beside a whole one, in explored orders of events."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

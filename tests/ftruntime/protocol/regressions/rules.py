@@ -4,8 +4,6 @@ tests.ftruntime.protocol.regressions.rules FILE``.
 It needs a process of its own, because a mutant is applied before the protocol is imported.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tomllib

@@ -1,7 +1,5 @@
 """The schedules that broke drafts of the protocol (design 3.8): harmless now, fatal without a safeguard."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

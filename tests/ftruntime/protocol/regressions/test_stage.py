@@ -1,7 +1,5 @@
 """Tests the player of scripts with overlapping incarnations, partitions and lost stores."""
 
-from __future__ import annotations
-
 import pytest
 
 from ftruntime.protocol.config import load

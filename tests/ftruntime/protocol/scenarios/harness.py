@@ -6,8 +6,6 @@ show WHAT             head, holds, ledger, records, leases, chain, penalties or 
 until see WORDS       runs until a line with these words is logged, shown or not
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any

@@ -11,8 +11,6 @@ A block may have several commands; a block that shows nothing ends with ``----``
 and empty lines between blocks are kept when a file is written anew.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a scenario can look at: one line per replica, record, lease, stream or commit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ftruntime.protocol.head import Head

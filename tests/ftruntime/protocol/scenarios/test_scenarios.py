@@ -1,7 +1,5 @@
 """Each scenario file shows exactly what it says. ``--rewrite`` (with this folder named) writes it anew."""
 
-from __future__ import annotations
-
 import pytest
 
 from . import script

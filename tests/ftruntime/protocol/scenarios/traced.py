@@ -1,7 +1,5 @@
 """A world that tells what happens, and stops at once when a device finds a sum or state that is wrong."""
 
-from __future__ import annotations
-
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import store as s

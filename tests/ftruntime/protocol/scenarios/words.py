@@ -1,7 +1,5 @@
 """Formats events for the output of scenarios. Lineages get short names: L3 is the first seen at step 3."""
 
-from __future__ import annotations
-
 from ftruntime.protocol import effects as f
 from ftruntime.protocol.head import Head, Status
 from ftruntime.protocol.ids import Address, Lineage

@@ -1,7 +1,5 @@
 """A site with real Trainers in forks. It uses only what every release since 0.11 has."""
 
-from __future__ import annotations
-
 import atexit
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Plays stories until the time is up, and keeps the first of each kind that breaks a promise."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """What both kinds of sites share: a working folder with the script's files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

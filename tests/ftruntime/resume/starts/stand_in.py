@@ -1,7 +1,5 @@
 """A site without tensors or processes. The runtime's own code gathers the facts, chooses and notes them."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from contextlib import ExitStack, contextmanager

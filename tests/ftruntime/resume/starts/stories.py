@@ -4,8 +4,6 @@ A user submits a batch script several times, perhaps with a change. Each submiss
 moved to a new pod or given up. The oracle knows each Trainer's experiment, and who has trained a state.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, replace
 from random import Random

@@ -4,8 +4,6 @@ The model has one parameter for each sample, and an update lowers those of its s
 last state says how often each sample was trained. Every read, in any process, appends a byte to one file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

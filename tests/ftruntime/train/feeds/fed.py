@@ -1,7 +1,5 @@
 """All ranks of a job in one process, with real feeds and the protocol's assignment, but no model."""
 
-from __future__ import annotations
-
 import msgspec
 
 from ftruntime.protocol.batch import deal

@@ -1,7 +1,5 @@
 """A small job for the data tests: a sample source that records its reads, and plans for it."""
 
-from __future__ import annotations
-
 from concurrent.futures import Executor, Future
 
 from ftruntime.protocol.config import JobConfig

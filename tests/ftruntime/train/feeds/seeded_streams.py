@@ -1,7 +1,5 @@
 """Builds streams by where they seed, what they draw and how they split, and reads them in two ways."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 from typing import NamedTuple

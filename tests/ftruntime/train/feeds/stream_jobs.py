@@ -3,8 +3,6 @@
 The ranks are forked from a server that has imported the libraries, which costs more than such a job.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -1,7 +1,5 @@
 """A loop may change its dataset between epochs, and a resumed job the weights and parts of its mixture."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

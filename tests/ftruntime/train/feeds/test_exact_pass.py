@@ -1,7 +1,5 @@
 """Runs the manual's recipe for one exact pass over uneven files, with three replicas and through kills."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Exactly once along the surviving chain, whatever failed (design 3.6)."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import settings

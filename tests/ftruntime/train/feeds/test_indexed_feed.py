@@ -1,7 +1,5 @@
 """Map-style data, sources and drawn batches: what is trained, how often it is read, and what is refused."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Iterable data: no batch is lost or repeated, and a restart reads little again."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Real processes: a shuffled DataLoader with workers, a damaged sample, a kill, and the end of the data."""
 
-from __future__ import annotations
-
 import pytest
 
 from .counted_reads import measure

@@ -1,7 +1,5 @@
 """A stream that changes as it is read has the epochs of its plain loop, also after a restart."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 

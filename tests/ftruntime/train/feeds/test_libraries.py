@@ -1,7 +1,5 @@
 """Each loader that the manual names trains the rows of its plain loop. ``.ci/loaders`` installs them."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib.util import find_spec
 

@@ -1,8 +1,6 @@
 """Tests that prefetching is only speculation: the plan decides what is read, whether the prefetch was right,
 wrong, failed or late."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

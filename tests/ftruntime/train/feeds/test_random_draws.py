@@ -1,7 +1,5 @@
 """Shards draw different random numbers where a plain loop's ranks do, and the same after a restart."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import random

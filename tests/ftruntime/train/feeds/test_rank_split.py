@@ -1,7 +1,5 @@
 """A stream of no known library that splits itself by rank is trained as under torchrun, or refused."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """A failure on streamed data costs the same few reads at any age of the job, and changes no batch."""
 
-from __future__ import annotations
-
 import errno
 import multiprocessing
 import random

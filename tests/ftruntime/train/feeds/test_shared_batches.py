@@ -1,7 +1,5 @@
 """Two ranks that train the same samples, as with tensor parallelism, get equal batches or an error."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
