@@ -9,14 +9,14 @@ from typing import Any
 
 import msgspec
 
-from .check import Kind, typed
+from .check import typed
 from .errors import ScheduleError, choose, shown
 from .fields import FIELDS
 from .shape import JobShape
-from .vocabulary import JOB_KINDS, KINDS
+from .vocabulary import JOB_KINDS, KINDS, Fault
 
 
-def decode_of_kinds(raw: Any, place: str, kinds: Mapping[str, type[Kind]]) -> Kind:
+def decode_of_kinds[Kind: Fault](raw: Any, place: str, kinds: Mapping[str, type[Kind]]) -> Kind:
     """Decode one fault of one of ``kinds``, and check its fields' names and types. Raises ScheduleError."""
     if not isinstance(raw, dict):
         write = 'write an object, as {"kind": "crash", ...}'
@@ -58,7 +58,7 @@ def refuse_unknown(names: Iterable[str], known: Iterable[str], before: str, what
             raise ScheduleError(f"{place}: {shown(name)} is not {what}; {choose(name, known)}")
 
 
-def _class_of(raw: dict[str, Any], place: str, kinds: Mapping[str, type[Kind]]) -> type[Kind]:
+def _class_of[Kind: Fault](raw: dict[str, Any], place: str, kinds: Mapping[str, type[Kind]]) -> type[Kind]:
     if "kind" not in raw:
         raise ScheduleError(f"{place}.kind: missing; {choose('', kinds)}")
     kind = raw["kind"]

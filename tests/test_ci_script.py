@@ -193,7 +193,7 @@ def clone(tmp_path):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / ".ci/install").write_text("#!/bin/sh\n")
     (tmp_path / ".gitignore").write_text(".venv\n.tox\n__pycache__\nout\n")
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n real_time\n slow\n nightly\n newest\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n real_time\n slow\n nightly\n")
     (tmp_path / "tests/planted/test_it.py").write_text(SLOW_TESTS)
     commit(tmp_path)
     return tmp_path

@@ -51,7 +51,7 @@ def weight_of(targets: Tensor) -> int:
 def losses(recipe: Recipe, step: int, logits: Tensor, targets: Tensor) -> dict[str, tuple[Tensor, int]]:
     """Return the mean losses of a microbatch with their weights, by their names or else by ""."""
     if overflows(recipe, step):
-        logits = _Overflow.apply(logits)  # type: ignore[no-untyped-call]
+        logits = _Overflow.apply(logits)
     weight = weight_of(targets)
     main = summed_loss(logits, targets) / weight, weight
     if not recipe.has("losses"):
@@ -95,7 +95,7 @@ class _Balanced(nn.Module):
 
     def forward(self, hidden: Tensor) -> Any:
         balance = self.router(hidden).softmax(-1).mean((0, 1)).square().sum()
-        return _AttachLoss.apply(hidden, balance)  # type: ignore[no-untyped-call]
+        return _AttachLoss.apply(hidden, balance)
 
 
 class _Clamped(nn.Module):

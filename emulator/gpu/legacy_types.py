@@ -39,7 +39,7 @@ def patch_legacy_types() -> None:
     set_on_host = torch.set_default_tensor_type
 
     def set_default(given: Any) -> None:
-        chosen = types.get(given, given)
+        chosen: Any = types.get(given, given)
         on_gpu = isinstance(chosen, LegacyType)
         set_on_host(chosen.on_host if on_gpu else chosen)
         torch.set_default_device("cuda" if on_gpu else None)

@@ -28,7 +28,8 @@ class _Sum:
     __slots__ = ("counters", "step", "weight")
 
     def __init__(self, step: int) -> None:
-        self.step, self.weight = step, 0
+        self.step = step
+        self.weight: int = 0
         self.counters: dict[str, int] = {}
 
     def add(self, e: Entry) -> int:

@@ -142,8 +142,8 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             metrics.ntokens_since_last_log += (
                 len(group) * self.config.training.num_tokens_per_microbatch_per_dp_rank
             )
-            tokens = sum(microbatch.loss_token_counts for microbatch in group)
-            routed = sum(microbatch.routing_token_counts for microbatch in group)
+            tokens: Any = sum(microbatch.loss_token_counts for microbatch in group)
+            routed: Any = sum(microbatch.routing_token_counts for microbatch in group)
             if routed_per_label is None and self._has_auxiliary_loss and routed.any():
                 self._steady.check(step, float(tokens / routed))
             # An auxiliary loss is a mean over the step's routed tokens, and the update divides by its labels.

@@ -8,7 +8,7 @@ from .stand_in import build
 def stand_in(tmp_path_factory):
     """The variables under which a process uses the stand-in."""
     if not (torch.version.cuda or "").startswith("13."):
-        pytest.skip("needs a CUDA 13 build: .ci/cuda")
+        pytest.skip("needs a CUDA 13 build of torch")
     return build(tmp_path_factory.mktemp("stand_in"))
 
 

@@ -61,4 +61,4 @@ def test_on_the_stand_in(name, tmp_path):
             CUDA_MODULE_LOADING="EAGER",
             PYTEST_PLUGINS="tests.cuda.host_kernels",
         )
-    run(name, ROOT / ".venv-cuda/bin/python", variables, tmp_path)
+    run(name, ROOT / ".venv/bin/python", variables, tmp_path)

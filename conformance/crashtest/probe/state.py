@@ -172,7 +172,8 @@ class StateFinder:
         self, update: Update, found: Sequence[tuple[str, Any]], given: Collection[Any] | None
     ) -> None:
         """Add the modules that no optimizer trains, such as a teacher. A script may make one at any step."""
-        candidates = [*found, *((f"memory ({n})", one()) for n, one in enumerate(self._untrained, 1))]
+        remembered = ((f"memory ({n})", one()) for n, one in enumerate(self._untrained, 1))
+        candidates: list[tuple[str, Any]] = [*found, *remembered]
         modules = [(path, one) for path, one in candidates if _is_module(one)]
         recorded = [*(root() for _, root in self._trained), *filter(_is_module, given or ())]
         seen = {id(module) for root in recorded for _, module in _submodules(root)}

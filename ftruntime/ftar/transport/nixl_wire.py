@@ -157,7 +157,7 @@ class NixlWire:
 
     def _update_card(self, received: torch.Tensor) -> None:
         self._received = received
-        where = (
+        where: tuple[Any, ...] = (
             _kind(received),
             _device(received),
             received.data_ptr(),

@@ -647,6 +647,7 @@ class IndexedFeed(Feed):
         first = tuple(range(min(self.batch, self._order.size)))
         reader = Prefetcher(_Sampler(loader.dataset, self._order, batches), loader, 1)
         found: dict[str, str]
+        found: dict[str, str]
         try:  # only in a worker, since the script's own collator must not advance its generator
             found, *collated = reader.get([(), first] if loader.num_workers else [()], iter(()))
         finally:

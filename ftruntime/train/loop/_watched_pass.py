@@ -136,6 +136,7 @@ class _Comparison:
         handle = dist.all_reduce(extremes, dist.ReduceOp.MAX, async_op=extremes.is_cpu)
         self._extremes = extremes.to("cpu", non_blocking=True)
         if extremes.is_cpu:
+            assert handle is not None
             self._wait = handle.wait
         else:
             self._wait = torch.accelerator.current_stream(device).record_event().synchronize

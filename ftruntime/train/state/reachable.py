@@ -31,7 +31,7 @@ def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str
     parameters and buffers of ``model`` are left out."""
     own = set(model.modules())
     variables = [one for _, _, of_frame in own_frames() for one in _public(of_frame)]
-    waiting = deque((name, value, 0) for name, value in (*variables, *roots.items()))
+    waiting = deque[tuple[str, Any, int]]((name, value, 0) for name, value in (*variables, *roots.items()))
     seen: dict[int, object] = {}  # it keeps the objects alive, so that no other gets the same id
     found: dict[str, Tensor] = {}
     while waiting and len(seen) < MOST_OBJECTS:

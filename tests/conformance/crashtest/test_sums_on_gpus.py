@@ -13,7 +13,7 @@ from conformance.crashtest.job import CrashTestJob
 from conformance.crashtest.judge import Judge
 from conformance.crashtest.session import CrashTest
 
-pytestmark = [pytest.mark.slow, pytest.mark.newest]
+pytestmark = pytest.mark.slow
 CRASH = read_case([{"kind": "crash", "step": 2, "point": "compute.bucket", "rank": [1, 0]}])
 
 

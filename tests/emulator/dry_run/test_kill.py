@@ -81,6 +81,5 @@ def test_a_job_of_small_buckets_trains_like_the_plain_loop(program, tmp_path):
         pytest.param("fsdp", "bfloat16", 2, marks=pytest.mark.nightly),
     ],
 )
-@pytest.mark.newest
 def test_a_job_of_real_buckets_trains_like_the_plain_loop(program, tmp_path, layout, dtype, replicas):
     check_job(program, tmp_path, layout, dtype, "real", replicas)

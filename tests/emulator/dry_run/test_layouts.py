@@ -10,7 +10,7 @@ import pytest
 from tests.emulator.dry_run.users_files import written
 from tests.processes import Processes
 
-pytestmark = [pytest.mark.slow, pytest.mark.newest]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

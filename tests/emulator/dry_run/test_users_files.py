@@ -12,7 +12,7 @@ from tests.emulator.dry_run import overwriting_program
 from tests.emulator.dry_run.users_files import LARGE, snapshot
 from tests.processes import FTHSDP, Processes
 
-pytestmark = [pytest.mark.slow, pytest.mark.newest]
+pytestmark = pytest.mark.slow
 # Makes the kernel answer as one without Landlock and seccomp's listeners, and runs its arguments.
 OLD_KERNEL = """
 import errno, os, sys

@@ -24,7 +24,6 @@ CASE_S = 3600  # only against a hang: the case of 200 model families needs over 
 END_S = 60
 REAL_TIME = re.compile(r"through_a_kill|that_a_fault_hits|meet_faults|a_zombie")
 NIGHTLY = re.compile(r"every_family_of|no_operator_of_the_database")
-ONLY_ON_NEWEST = ("command", "witness")
 PLANTS_RACE = re.compile(r"is_a_race|race_is_reported|hides_no_race|protects_only|planted_mistakes")
 
 
@@ -40,7 +39,6 @@ def cases():
             marks = [pytest.mark.real_time] if REAL_TIME.search(name) else []
             marks += [pytest.mark.nightly] if NIGHTLY.search(name) else []
             marks += [pytest.mark.plants_race] if PLANTS_RACE.search(name) else []
-            marks += [pytest.mark.newest] if topic in ONLY_ON_NEWEST else []
             yield pytest.param(module, f"case_{name}", id=f"{topic}-{name}", marks=marks)
 
 

@@ -83,14 +83,12 @@ def test_drawn_models_train_like_the_plain_loop_through_a_kill(tmp_path, monkeyp
         ("bfloat16+weights+tied+unused", "mixed+weights+late_write"),
     ],
 )
-@pytest.mark.newest
 def test_overlap_on_gpus_changes_no_bit_of_a_weight_or_of_a_ranks_own_gradient(tmp_path, steady, late):
     counts = counts_of(tmp_path, *MOCK, "--", SCRIPT, "--twice", steady, late)
     assert (counts[steady]["early"], counts[steady]["withdrawals"]) == (STEPS, 0)
     assert counts[late]["withdrawals"]
 
 
-@pytest.mark.newest
 def test_a_late_collective_meets_no_bucket_of_a_gpu_with_other_branches(tmp_path):
     names = ["layer_drop+late_collective", "inner_branches+late_collective", "late_reentry+late_own_pass"]
     names += ["idle_expert+collective", "weights+late_collective"]
@@ -102,12 +100,10 @@ def test_a_late_collective_meets_no_bucket_of_a_gpu_with_other_branches(tmp_path
 @pytest.mark.parametrize(
     "name", ["branches+weights+chunks+late_reentry+late_pass", "bfloat16+reversed+unused+late_reentry"]
 )
-@pytest.mark.newest
 def test_replicas_of_one_gpu_withdraw_buckets_from_ftar(tmp_path, name):
     assert counts_of(tmp_path, *MOCK, "--replicas=2", "--ranks=1", "--", SCRIPT, name)[name]["withdrawals"]
 
 
-@pytest.mark.newest
 def test_early_buckets_take_free_memory_up_to_a_copy_of_the_gradients(tmp_path):
     counts = counts_of(tmp_path, *MOCK, "--", Path(SCRIPT).with_name("overlap_memory.py"))
     assert {name: row["early"] for name, row in counts.items()} == {
@@ -127,7 +123,6 @@ def test_early_buckets_take_free_memory_up_to_a_copy_of_the_gradients(tmp_path):
     assert counts["mixed"]["copies"] < 2.02 + 1 / 11, counts  # the smallest bucket changes its type last
 
 
-@pytest.mark.newest
 def test_replicas_free_their_early_buckets_for_an_unexpected_evaluation(tmp_path):
     script, name = Path(SCRIPT).with_name("overlap_memory.py"), "sudden evaluation"
     counts = counts_of(tmp_path, *MOCK, "--replicas=2", "--ranks=1", "--", script, name)

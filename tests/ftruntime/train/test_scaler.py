@@ -222,7 +222,6 @@ assert scaler.get_scale() < 2**22, "it has overflowed"
 
 
 @pytest.mark.slow
-@pytest.mark.newest
 def test_the_crash_test_spares_a_job_on_gpus_that_overflows(crashtest, tmp_path):
     (tmp_path / "train.py").write_text(SCALED)
     crash = {"kind": "crash", "step": 2, "point": "compute.bucket", "rank": [1, 0]}
@@ -259,7 +258,6 @@ def test_a_loss_that_stays_nan_ends_the_job_and_so_does_a_gradient_at_the_scale_
         pytest.param("lora_without_fused_adam", 2, 1, marks=pytest.mark.nightly),
     ],
 )
-@pytest.mark.newest
 def test_a_job_has_its_stock_runs_scales_and_weights_through_a_requeue_and_a_kill(
     tmp_path, name, replicas, ranks
 ):

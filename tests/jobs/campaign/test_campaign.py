@@ -75,7 +75,6 @@ def test_drawn_job_equals_the_plain_loop_under_faults(trial_of, seed, recipe):
         pytest.param("fsdp", "bfloat16", 1, marks=pytest.mark.nightly),
     ],
 )
-@pytest.mark.newest
 def test_a_job_on_mock_gpus_trains_the_same_through_a_crash(trial_of, layout, numerics, replicas):
     trial = trial_of(Recipe(cluster="gpu", layout=layout, numerics=numerics, replicas=replicas))
     crash = {"kind": "crash", "rank": [replicas - 1, 1], "step": 5, "point": "compute.bucket"}
