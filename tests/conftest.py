@@ -4,6 +4,7 @@ interpreted."""
 import atexit
 import contextlib
 import gc
+import multiprocessing
 import os
 import signal
 import sys
@@ -39,6 +40,9 @@ os.environ.setdefault("FTHSDP_HANG_SECONDS", "0")
 
 # Imports and syntax trees make millions of objects that stay, and frequent collections would scan them all.
 gc.set_threshold(4_000)
+
+# A loader's workers are forks of this server, and each would otherwise import torch by itself.
+multiprocessing.set_forkserver_preload(["torch", "ftruntime.train.job"])
 
 # The same examples in every run; --hypothesis-profile default draws new ones.
 settings.register_profile("fthsdp", deadline=None, derandomize=True)

@@ -101,7 +101,7 @@ def wrong(expected, status, said):
 def test_input_beyond_each_limit_is_refused_with_its_value_and_a_remedy(folder, monkeypatch):
     monkeypatch.setattr("fthsdp.cli.USE_COMPILED_CORE", ())
     sparse("sparse", 129 << 20)
-    Path("deep").write_text(deep := "[" * 200_000 + "]" * 200_000)
+    Path("deep").write_text(deep := "[" * 2_000_000 + "]" * 2_000_000)
     Path("rows").write_text("time,host,cause\n" + "\n" * 5_000_001)
     pause = '{"kind": "pause", "at": 1, "rank": [0, 0], "duration": 1e-300}'
     Path("brief").write_text(f'{{"schema": 1, "faults": [{pause}]}}')

@@ -20,10 +20,11 @@ from tests.emulator.dry_run.users_files import LARGE, snapshot
 KERNELS = {"new": (3, True), "5.15": (1, True), "5.5": (0, True), "nested": (3, False), "bare": (0, False)}
 GUARDED = ["new", "5.15", "5.5"]
 SUPERVISOR = """
-import json, os, sys
+import json, os, sys, warnings
 from emulator.dry_run.scratch import folder, guard, kernel
 kernel.landlock_version = lambda: int(sys.argv[1])
 serving = guard.Guard()
+warnings.simplefilter('ignore', DeprecationWarning)  # of a fork beside the guard's thread, in __main__
 if (child := os.fork()) == 0:
     serving.confine(folder.Scratch(*json.loads(sys.argv[2])))
     os.execvpe("bash", ["bash", "-ec", sys.argv[4]], json.loads(sys.argv[3]))

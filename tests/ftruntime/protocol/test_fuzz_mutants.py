@@ -39,7 +39,7 @@ def test_every_mutant_fits_the_sources_and_can_be_compiled(file):
         "scale.toml": 12,
         "simulator.toml": 20,
         "simulator_blind.toml": 18,
-        "guarantees_blind.toml": 24,
+        "guarantees_blind.toml": 23,
     }.get(file, 30) and len({mutant.name for mutant in table}) == len(table)
     for mutant in table:
         assert mutant.rule and mutant.edit

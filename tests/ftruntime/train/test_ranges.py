@@ -31,7 +31,7 @@ def test_ranges_too_large_for_a_connection_are_refused_at_the_start():
 
 @pytest.mark.parametrize(
     ("host_bytes", "given", "steps"),
-    [(1 << 40, 0, 64), (8 << 20, 0, 5), (1, 0, 1), (1 << 40, 16 * 262_160, 15)],
+    [(1 << 40, 0, 64), (8 << 20, 0, 5), (1, 0, 1), (1 << 40, 16 * 262_164, 15)],
 )
 def test_held_gradients_fit_half_of_a_ranks_share_of_the_host(monkeypatch, host_bytes, given, steps):
     """Each of two ranks has 256 KiB of gradients, and a little over three times that of state."""
