@@ -2,7 +2,9 @@
 
 import contextlib
 import itertools
+import signal
 import sys
+import textwrap
 
 import pytest
 from tqdm import tqdm
@@ -77,3 +79,31 @@ def test_a_loop_that_is_dropped_without_an_error_is_closed_at_once():
     for _ in itertools.islice(steps_that_note(events), 2):
         pass
     assert events == [type(None), "closed", "dropped"] and sys.gettrace() is None
+
+
+BREAKS = [
+    "break",
+    "return",
+    "return step",
+    "with nullcontext(): break",
+    "try: 1 / 0\nexcept Exception: break",
+]
+ERRORS = [
+    *("1 / 0", "raise KeyError", "sys.exit(1)", "raise_signal(SIGINT)", "[1 / 0 for _ in 'a']"),
+    *("with nullcontext(): 1 / 0", "try: 1 / 0\nfinally: pass", "try: 1 / 0\nexcept* KeyError: pass"),
+]
+AROUND = ["if True:\n{}", "try:\n{}\nexcept BaseException: pass", "with suppress(BaseException):\n{}"]
+
+
+@pytest.mark.parametrize("wrap", WRAPPERS)
+def test_only_a_break_or_a_return_counts_as_a_break(wrap):
+    """The verdict rests on bytecode, which each Python changes, and specializes after some steps."""
+    names = vars(contextlib) | vars(signal) | {"sys": sys, "wrap": wrap}
+    for end, around in itertools.product([*BREAKS, *ERRORS], AROUND):
+        loop = f"for _ in wrap(steps):\n if (step := step + 1) == 200:\n{textwrap.indent(end, '  ')}"
+        body = around.format(textwrap.indent(loop, " "))
+        exec(f"def train(steps, step=0):\n{textwrap.indent(body, ' ')}", names)
+        verdicts = []
+        with contextlib.suppress(BaseException):
+            names["train"](Steps((one for one in range(999)), verdicts.append))
+        assert verdicts == [end in BREAKS], body
