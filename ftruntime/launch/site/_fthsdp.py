@@ -3,7 +3,7 @@
 A user's script may have its own module named ``emulator``, ``faultinject`` or ``conformance``. So ours are
 loaded there as ``_fthsdp.emulator`` and so on, and their import statements are redirected. A script that has
 no such module and imports ours gets the same objects. This file needs only the standard library, because the
-interpreter may be one without fthsdp.
+interpreter may be one without fthsdp, and as old as Python 3.10. ``pyproject.toml`` lists what that may load.
 """
 
 from __future__ import annotations
@@ -24,8 +24,13 @@ ROOT: Final = Path(__file__).parents[3]
 PREFIX: Final = f"{__name__}."
 __path__ = [str(ROOT)]
 
-# The runtime is shared with the script. Only an interpreter that lacks it gets a private one.
-_REDIRECTED: Final = FREED if importlib.util.find_spec("ftruntime") else (*FREED, "ftruntime")
+_IS_OLD: Final = sys.version_info < (3, 14)
+# Through these, the hooks reach source that an older Python cannot read.
+_NEED_NEW: Final = ("emulator.dry_run.rank", "emulator.gpu.own_errors", "conformance.crashtest.probe.trainer")
+# The runtime is shared with the script. An interpreter that lacks it gets a private one, and so does an older
+# one, which may have an earlier release.
+_SHARES_RUNTIME: Final = not _IS_OLD and importlib.util.find_spec("ftruntime") is not None
+_REDIRECTED: Final = FREED if _SHARES_RUNTIME else (*FREED, "ftruntime")
 
 
 def _import(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
@@ -50,10 +55,16 @@ class _PrivateFinder:
                 "torch"
             )  # Or the hook would run in the middle of the module that it adapts.
             return importlib.util.find_spec(name)
-        spec = PathFinder.find_spec(name, path) if name.startswith(PREFIX) else None
-        if spec is not None and name == f"{PREFIX}faultinject" and not importlib.util.find_spec("msgspec"):
-            spec.loader = spec.origin = None  # its vocabulary needs that library, and ``live`` does not
-        elif spec is not None and spec.origin:
+        if not name.startswith(PREFIX) or (spec := PathFinder.find_spec(name, path)) is None:
+            return None
+        if _IS_OLD and name.removeprefix(PREFIX) in _NEED_NEW:
+            raise ImportError(
+                f"{sys.executable} is too old for mock GPUs and the Trainer: name Python 3.14 or newer, "
+                "with fthsdp"
+            )
+        if name == f"{PREFIX}faultinject" and (_IS_OLD or not importlib.util.find_spec("msgspec")):
+            spec.loader = spec.origin = None  # its vocabulary needs both, and ``live`` needs neither
+        elif spec.origin:
             spec.loader = _PrivateLoader(name, spec.origin)
         return spec
 

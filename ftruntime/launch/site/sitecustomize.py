@@ -20,7 +20,7 @@ if _paths.count(_HERE) > _has_hook:
     os.environ["PYTHONPATH"] = os.pathsep.join(_paths)
     if not os.environ["PYTHONPATH"]:
         del os.environ["PYTHONPATH"]
-    if importlib.util.find_spec("ftruntime") is not None:
+    if sys.version_info >= (3, 14) and importlib.util.find_spec("ftruntime") is not None:
         importlib.import_module("ftruntime.launch.ranks.launched_rank").prepare_rank()
 
 # Run the environment's own module of this name, which this file has hidden.

@@ -1,5 +1,7 @@
 """Derives random seeds from what is trained, so that no replica has to save or send them (design 3.1)."""
 
+from __future__ import annotations
+
 import hashlib
 import random
 from collections.abc import Callable, Iterator
