@@ -9,6 +9,7 @@ from unittest import mock
 
 import torch
 
+from ftruntime.ftar import backends
 from ftruntime.ftar.transport import ucx
 from ftruntime.ftar.transport.nixl_wire import ucx_library
 from ftruntime.protocol.errors import ConfigError
@@ -23,8 +24,8 @@ def lacks_compiler() -> str:
 
 
 def lacks_ftar() -> str:
-    extras = "fthsdp[cuda,rdma]"
-    return lacks_module("nixl", extras) or lacks_module("triton", extras) or lacks_compiler()
+    missing = backends.missing_modules("ftar")
+    return f"{missing[-1]} ({backends.INSTALL})" if missing else lacks_compiler()
 
 
 def lacks_gpus(count: int = 1) -> str:

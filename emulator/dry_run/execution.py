@@ -129,7 +129,7 @@ class DryRunExecution(Execution):
             used = replace(used, catch_up=replace(used.catch_up, ranges=min(ranges, used.catch_up.ranges)))
         cls._note_changes(config, used)
         if config.ftar.sums == "ftar" != sums:
-            cls.machine.substitute("FTAR", "not run; pip install 'fthsdp[cuda,rdma]' lets it run")
+            cls.machine.substitute("FTAR", f"not run; {backends.INSTALL} lets it run")
         timeouts = {name: cls._factor() * seconds for name, seconds in asdict(config.timeouts).items()}
         return replace(used, timeouts=Timeouts(**timeouts))
 

@@ -44,7 +44,9 @@ ONE_QUEUE: Final = (
     "with CUDA_DEVICE_MAX_CONNECTIONS=1, the backward pass may queue behind FTAR's waiting kernel: "
     "run fthsdp doctor with that setting, or set FTHSDP_SUMS=nccl"
 )
-MISSING: Final = "ftar needs {}, which is not here: pip install 'fthsdp[cuda,rdma]'"
+# nixl has no later build, and pip's error does not name the Python.
+INSTALL: Final = "pip install 'fthsdp[cuda,rdma]' on Python 3.14"
+MISSING: Final = "ftar needs {}, which is not here: " + INSTALL
 
 
 def chosen(config: JobConfig, dtype: str, host: str, device: str) -> Callable[[MemberId], AllReduce]:
