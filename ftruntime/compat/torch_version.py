@@ -19,8 +19,6 @@ OLDEST_FOR_TRAINER: Final = (2, 11)
 LATER_TORCHRUN_OPTIONS: Final = {
     "duplicate_stderr_filters": (),
     "duplicate_stdout_filters": (),
-    "event_log_handler": "null",
-    "numa_binding": None,
     "shutdown_timeout": None,
     "signals_to_handle": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
 }

@@ -70,7 +70,7 @@ def script_of(guide):
 
 @pytest.mark.parametrize(
     ("version", "is_old"),
-    [("2.7.1+cu126", True), ("2.10.0", True), ("2.11.0a0+eb65b36914.nv26.2", False), ("3.0.0", False)],
+    [("2.9.1+cu126", True), ("2.10.0", True), ("2.11.0a0+eb65b36914.nv26.2", False), ("3.0.0", False)],
 )
 def test_a_prerelease_counts_as_its_release(monkeypatch, version, is_old):
     monkeypatch.setattr(torch.version, "__version__", version)
@@ -81,6 +81,12 @@ def test_no_requirement_limits_triton_and_no_extra_limits_torch():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = [Requirement(line) for lines in project["optional-dependencies"].values() for line in lines]
     assert not [one for one in extras if one.name == "torch" or (one.name == "triton" and one.specifier)]
+
+
+def test_the_extra_rdma_brings_nixl_or_fails_on_any_python():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    (nixl,) = map(Requirement, project["optional-dependencies"]["rdma"])
+    assert nixl.name == "nixl" and "python" not in str(nixl.marker)
 
 
 @pytest.mark.parametrize("line", NEEDS_MORE)
@@ -127,8 +133,7 @@ def test_the_guides_unchanged_script_is_restarted_after_a_hang(tmp_path):
         job.fthsdp("launch", "--standalone", "--nproc-per-node", 2, "ddp.py")
         assert job.statuses() == [0], job.diagnosis()
         assert re.findall(r"saved step (\d+)", job.output) == ["10", "20", "30", "40"]
-        if hasattr(torch._C._distributed_c10d, "_dump_fr_trace_json"):  # gloo's flight recorder
-            assert "rank 1: it is in load_batch" in job.output
+        assert "rank 1: it is in load_batch" in job.output
 
 
 @pytest.mark.slow
