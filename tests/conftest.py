@@ -4,6 +4,7 @@ interpreted."""
 import atexit
 import contextlib
 import gc
+import importlib.metadata
 import multiprocessing
 import os
 import signal
@@ -170,7 +171,15 @@ def frozen_heap():
     gc.freeze()
 
 
+def _has_torchtitan(releases):
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        return importlib.metadata.version("torchtitan").startswith(releases or "")
+    return False
+
+
 def pytest_itemcollected(item):
+    if (titan := item.get_closest_marker("titan")) and not _has_torchtitan(titan.args):
+        item.add_marker(pytest.mark.skip(reason=" ".join(["it runs in .ci/titan", *titan.args[-1:]])))
     if item.name.startswith(INHERITED_REAL_TIME):
         item.add_marker("real_time")
     if item.get_closest_marker("real_time"):

@@ -7,8 +7,10 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 
 def exported_weights(checkpoint: Path) -> torch.Tensor:
-    """Return all tensors of ``checkpoint`` as one vector, in the order of their names."""
+    """Return all weights of ``checkpoint`` as one vector, in the order of their names. Integers are left out,
+    since the multipliers of a hash would hide all else."""
     file = checkpoint.with_suffix(".pt")
     dcp_to_torch_save(checkpoint, file)
     entries = sorted(torch.load(file, weights_only=False).items())
-    return torch.cat([entry.float().flatten() for _, entry in entries if torch.is_tensor(entry)])
+    weights = [entry for _, entry in entries if torch.is_tensor(entry) and entry.is_floating_point()]
+    return torch.cat([weight.float().flatten() for weight in weights])

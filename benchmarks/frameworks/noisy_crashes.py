@@ -44,20 +44,20 @@ def huggingface() -> None:
 
 
 def llama3() -> Any:
-    from benchmarks.training import titan_cpu
+    from benchmarks.training import titan_recipes
 
-    config = titan_cpu.llama3()
-    config.training.mixed_precision_param = "bfloat16"
+    config = titan_recipes.llama3()
+    titan_recipes.compute_in(config, "bfloat16")
     return config
 
 
 def torchtitan() -> None:
-    from benchmarks.training import titan_cpu
+    from benchmarks.training import titan_recipes
 
     # Its models have no dropout, so their activation gets one.
     silu = torch.nn.functional.silu
     torch.nn.functional.silu = lambda input, inplace=False: torch.nn.functional.dropout(silu(input), 0.1)
-    titan_cpu.main(["--module", "__main__", "--config", "llama3"])
+    titan_recipes.main(["--module", "__main__", "--config", "llama3"])
 
 
 def megatron() -> None:

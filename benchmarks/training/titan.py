@@ -4,17 +4,19 @@
     python -m benchmarks.training.titan llama3 --kills 20 --steps 100 --layers 1 --undisturbed
 
 What is compared is the loss and gradient norm that torchtitan logs, and the exported model. Other flags are
-passed on to torchtitan 0.3, whose pipeline parallelism needs torch 2.14. 0.4 needs torch 2.16.
+passed on to torchtitan 0.3. ``.ci/titan`` installs each release into a folder, which goes into PYTHONPATH.
 """
 
-import benchmarks.training.titan_shims  # isort: skip # noqa: F401
+from benchmarks.training.titan_shims import RELEASE  # isort: skip
 
 import argparse
 import json
 import sys
 import tempfile
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -24,10 +26,10 @@ from benchmarks.frameworks.exports import exported_weights
 from fthsdp.titan import FaultTolerantTrainer
 from tests.ftruntime.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
 
-if FaultTolerantTrainer.__module__.endswith("titan_0_4"):
-    from benchmarks.training.titan_recipes import BaseLogger, case_config
+if RELEASE == "0.3":
+    from benchmarks.training.titan_cpu import case_config
 else:
-    from benchmarks.training.titan_cpu import BaseLogger, case_config
+    from benchmarks.training.titan_recipes import case_config
 
 DEGREES = {
     "fsdp": "data_parallel_shard_degree",
@@ -41,7 +43,7 @@ CASES += ["deepseek_v3,fsdp,ep"]
 TOLERANCE = 1e-3
 
 
-class Curve(BaseLogger):
+class Curve:
     """Records the loss curve in place of TensorBoard."""
 
     def __init__(self, folder: Path) -> None:
@@ -63,6 +65,19 @@ class Curve(BaseLogger):
         return torch.tensor(sorted(map(json.loads, set(self._path.read_text().splitlines()))))
 
 
+def log_to(trainer: Any, log: Callable[[dict[str, Any], int], None]) -> None:
+    """Make ``log`` the only tracker of ``trainer``."""
+    metrics, tracker = trainer.metrics_processor, SimpleNamespace(log=log, close=lambda: None)
+    if hasattr(metrics, "loggers"):
+        metrics.loggers = [tracker]
+    else:
+        metrics.logger = tracker
+
+
+def stock_export(folder: Path, step: int) -> Path:
+    return folder / ("checkpoint" if RELEASE in ("0.3", "0.4") else "checkpoint/exports") / f"step-{step}"
+
+
 def stock_main(config: Any, folder: Path, replicas: int = REPLICAS) -> None:
     """Train with torchtitan's own HSDP."""
     torch.set_num_threads(1)  # after the fork, or autograd's threads race to make torch's thread pool again
@@ -73,7 +88,7 @@ def stock_main(config: Any, folder: Path, replicas: int = REPLICAS) -> None:
         for module in part.modules():
             if isinstance(module, FSDPModule):
                 module.set_force_sum_reduction_for_comms(True)  # gloo has no other reduction
-    trainer.metrics_processor.logger = Curve(folder)
+    log_to(trainer, Curve(folder).log)
     trainer.train()
 
 
@@ -89,7 +104,7 @@ def rank_main(config: Any, folder: Path, kills: int, wait: bool) -> None:
 
     settings = {"timeouts": TIMEOUTS, "compare_every": 1, "min_replicas": REPLICAS if wait else 1}
     trainer = Killed(config, config=settings)
-    trainer.metrics_processor.logger = Curve(folder)
+    log_to(trainer, Curve(folder).log)
     trainer.train()
 
 
@@ -109,8 +124,9 @@ def compare(case: str, folder: Path, given: argparse.Namespace, flags: list[str]
     expected, found = Curve(base).read(), Curve(killed).read()
     assert len(found) == len(expected) == given.steps, "each step has one loss, at both replicas"
     _, loss, norm = (found / expected - 1).abs().amax(0).tolist()
-    exports = [base / ("final" if given.undisturbed else "checkpoint"), killed / "final"]
-    before, after = (exported_weights(export / f"step-{given.steps}") for export in exports)
+    final = f"final/step-{given.steps}"
+    before = exported_weights(base / final if given.undisturbed else stock_export(base, given.steps))
+    after = exported_weights(killed / final)
     weight = float((after - before).abs().max())
     print(
         f"{case:20} {given.steps} steps, {restarts} kills; loss {found[0, 1]:.4f} to {found[-1, 1]:.4f}; "

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from datasets import Dataset
-from torchtitan.components.metrics import BaseLogger as BaseLogger
 from torchtitan.config import ConfigManager
 from torchtitan.hf_datasets import DatasetConfig, text_datasets
 from torchtitan.models.common.attention import FlexAttention

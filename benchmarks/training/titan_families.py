@@ -1,4 +1,4 @@
-"""Compares the debug recipe of each model family of torchtitan 0.4 with its stock run, on CPUs.
+"""Compares the debug recipe of each model family of torchtitan 0.4 or 0.5 with its stock run, on CPUs.
 
     python -m benchmarks.training.titan_families                   all families, with one replica and with two
     python -m benchmarks.training.titan_families gpt_oss --replicas 2 --accumulation 2
@@ -8,7 +8,7 @@ data, and plain torch in place of GPU kernels. ``.ci/titan`` installs what this 
 """
 
 import benchmarks.training.titan_kernels  # isort: skip # noqa: F401
-from benchmarks.training.titan_shims import TEXTS, ByteTokenizer  # isort: skip
+from benchmarks.training.titan_shims import RELEASE, TEXTS, ByteTokenizer  # isort: skip
 
 import argparse
 import dataclasses
@@ -32,7 +32,9 @@ from torchtitan.config.parallelism import ParallelismConfig
 
 from benchmarks.frameworks.exports import exported_weights
 from benchmarks.training import titan_flux
-from benchmarks.training.titan import Curve, rank_main, stock_main
+from benchmarks.training.titan import Curve, rank_main, stock_export, stock_main
+from benchmarks.training.titan_recipes import compute_in
+from fthsdp.adapters.titan_common import graphs_setting
 from tests.ftruntime.forked_jobs import run_job
 
 # The module, the recipe, and how many of its layers are kept (0: all).
@@ -52,6 +54,9 @@ RECIPES = {
     "qwen3_6": ("qwen3_6", "qwen36_debugmodel", 4),
     "qwen3_8": ("qwen3_8", "qwen38_debugmodel", 4),
 }
+if RELEASE != "0.4":
+    RECIPES["kimi_k3_1"] = ("kimi_k3_1", "kimi_k3_1_debugmodel", 4)
+    RECIPES["flash_next"] = ("qwen3_8_flash_next", "qwen38_flash_next_debugmodel", 4)
 NARROWER = {"gpt_oss": {2880: 64}, "qwen3_moe": {768: 32}, "flux": titan_flux.SIZES}
 VOCABULARY = {248320: 2048}
 STEPS, LENGTH = 3, 32
@@ -105,27 +110,36 @@ def small_recipe(name: str, folder: Path) -> Any:
             del model.layers[layers:]
         if getattr(model, "vision_encoder", None):
             model.vision_encoder.num_layers = 1
+        if name == "flash_next":
+            # On CPUs all initial weights would depend on the number of this table's shards.
+            (table,) = (layer.ple.ple_embedding.ngram_embedding for layer in model.layers if layer.ple)
+            table.param_init = {"weight": partial(torch.nn.init.constant_, val=0.02)}
         _resize(model, VOCABULARY | NARROWER.get(name, {}), set())
         return model
 
-    options = {"seq_len": LENGTH, "parallelism": ParallelismConfig(), "attn_backend": "flex"}
+    length = 128 if name == "deepseek_v4" else LENGTH  # a layer of it compresses so many tokens into one
+    options = {"seq_len": length, "parallelism": ParallelismConfig(), "attn_backend": "flex"}
     with patch.object(module, "build_model_config", build_smaller):
         config = recipe(
             **{key: options[key] for key in inspect.signature(recipe).parameters if key in options}
         )
     _use_local_data(config, folder)
     training = config.training
-    training.steps, training.num_tokens_per_microbatch_per_dp_rank = STEPS, LENGTH
-    training.max_context_length = LENGTH
+    training.steps, training.num_tokens_per_microbatch_per_dp_rank = STEPS, length
+    (training if RELEASE == "0.4" else config.model).max_context_length = length
     if name != "muse_spark":  # whose layers cast their inputs to bfloat16
-        training.dtype = training.mixed_precision_param = "float32"
-    training.disable_cuda_graphs = True
+        compute_in(config, "float32")
+    setattr(training, graphs_setting(config), True)
     for optimizer in config.optim.optimizer.optimizers:
         if hasattr(optimizer, "ns_steps"):  # Muon's iterations would take most of the time
             optimizer.ns_steps = 1
+            if isinstance(optimizer.ns_coefficients[0], tuple):  # those of each iteration
+                optimizer.ns_coefficients = optimizer.ns_coefficients[0]
+        if hasattr(optimizer, "max_nccl_ctas_for_comms"):
+            optimizer.max_nccl_ctas_for_comms, optimizer.ns_device = -1, None
     config.override = type(config.override)()  # of Triton kernels
     config.checkpointer = CheckpointManager.Config(interval=100, last_save_model_only=True)
-    config.debug.seed = 1
+    config.debug.seed, config.debug.deterministic = 1, False  # which would replace the attention
     return config
 
 
@@ -142,7 +156,10 @@ def _use_local_data(config: Any, folder: Path) -> None:
         )
     else:
         process = partial(_with_image, data.processor.sample_processor)
-        processor = dataclasses.replace(data.processor, sample_processor=process, min_pixels=1024)
+        processor = dataclasses.replace(data.processor, sample_processor=process)
+        resize = processor if RELEASE == "0.4" else config.vision_processor.resize
+        if hasattr(resize, "min_pixels"):
+            resize.min_pixels = 1024
         tokens = [getattr(config.tokenizer, f"{name}_token") for name in ImageTokenizer.TOKEN_FIELDS]
         config.tokenizer = ImageTokenizer.Config(tokens=tokens)
         config.dataloader.dataset = dataclasses.replace(data, source=source, processor=processor)
@@ -160,12 +177,13 @@ class Distance(NamedTuple):
         return f"loss {self.loss:.0e}, norm {self.norm:.0e}, weights {self.weights:.0e}"
 
 
-def compare(name: str, replicas: int, folder: Path, accumulation: int = 1) -> Distance | str:
+def compare(name: str, replicas: int, folder: Path, accumulation: int = 1, ranks: int = 1) -> Distance | str:
     """Return the distance from a stock run with as many ranks, or the line with which the job is refused."""
     torch.set_num_threads(1)
     config, stock, ours = small_recipe(name, folder), folder / "stock", folder / "ours"
-    ranks = 2 if name == "kimi_k2_7" else 1  # torchtitan's QK-clip needs a mesh
-    config.training.num_tokens_per_train_step = LENGTH * ranks * replicas * accumulation
+    ranks = 2 if name == "kimi_k2_7" else ranks  # torchtitan's QK-clip needs a mesh
+    length = config.training.num_tokens_per_microbatch_per_dp_rank
+    config.training.num_tokens_per_train_step = length * ranks * replicas * accumulation
     try:
         run_job(partial(rank_main, config, ours, 0, replicas > 1), ranks, ours, replicas=replicas)
     except SystemExit as failure:
@@ -174,7 +192,7 @@ def compare(name: str, replicas: int, folder: Path, accumulation: int = 1) -> Di
         raise
     run_job(partial(stock_main, config, stock, replicas), replicas * ranks, stock, replicas=1)
     _, loss, norm = (Curve(ours).read() / Curve(stock).read() - 1).abs().amax(0).tolist()
-    expected = exported_weights(stock / f"checkpoint/step-{STEPS}")
+    expected = exported_weights(stock_export(stock, STEPS))
     difference = exported_weights(ours / f"final/step-{STEPS}") - expected
     return Distance(loss, norm, float(difference.norm() / expected.norm()))
 

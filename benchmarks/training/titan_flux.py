@@ -1,4 +1,4 @@
-"""Shrinks the debug recipe of torchtitan 0.4's Flux, and gives it small random encoders and local images."""
+"""Shrinks the debug recipe of torchtitan's Flux, and gives it small random encoders and local images."""
 
 import benchmarks.training.titan_shims  # isort: skip # noqa: F401
 

@@ -1,14 +1,16 @@
-"""Replaces the GPU kernels of torchtitan 0.4 by plain torch, and its products in bfloat16 by float32."""
+"""Replaces the GPU kernels of torchtitan by plain torch, and their products in bfloat16 by float32."""
 
-import benchmarks.training.titan_shims  # isort: skip # noqa: F401
+from benchmarks.training.titan_shims import RELEASE  # isort: skip
 
 from functools import partial
+from importlib import import_module
 from types import FunctionType, SimpleNamespace
 from typing import Any
 
 import torch
 from attn_gym.linear import chunk_gdn, short_conv
 from attn_gym.linear.kda import bound_gate, chunk_kda
+from attn_gym.sparse.gather_attn import gather_attn
 from torch import Tensor
 from torch.nn.functional import conv1d, normalize, pad, scaled_dot_product_attention, silu
 
@@ -41,6 +43,23 @@ def _varlen(q: Tensor, k: Tensor, v: Tensor, starts: Tensor, *unused: object, **
     return torch.cat(list(map(attend, *documents)), 1).transpose(0, 1)
 
 
+def _gather_attn(query: Any, local: Tensor | None, keys: Any, indices: Tensor, **options: Any) -> Any:
+    """Add the forms without a local window, which only a later attn-gym has."""
+    if local is not None:
+        return gather_attn(query, local, keys, indices, **options)
+    values = options.get("sparse_v", keys[0])
+    if isinstance(query, tuple):
+        query, keys = torch.cat(query, -1), torch.cat(keys, -1)
+    rows = indices[0].long().clamp(min=0)
+    if (starts := options.get("cu_seqlens")) is not None:  # the indices count within each document
+        rows = rows + starts[torch.bucketize(torch.arange(len(rows)), starts, right=True) - 1, None]
+    keys, values = (x[0, :, rows].repeat_interleave(query.size(1) // x.size(1), 0) for x in (keys, values))
+    scores = torch.einsum("htd,htjd->htj", query[0], keys) * options["scale"]
+    scores = scores.masked_fill(indices < 0, -1e30)
+    output = torch.einsum("htj,htjd->htd", scores.softmax(-1) * (indices >= 0), values)[None]
+    return (output, SimpleNamespace(lse=scores.logsumexp(-1)[None])) if "return_aux" in options else output
+
+
 def _grouped_mm(rows: Tensor, weights: Tensor, offs: Tensor) -> Tensor:
     groups = rows.float().tensor_split(offs[:-1].tolist())
     return torch.cat(list(map(torch.mm, groups, weights.float().unbind()))).to(rows.dtype)
@@ -52,6 +71,8 @@ def _in_float32(function: Any) -> Any:
 
 
 short_conv.causal_conv1d = _causal_conv1d  # first, since importing the real one needs CUTLASS
+if RELEASE != "0.4":
+    import_module("torchtitan.models.common.attn_gym").gather_attn = _gather_attn
 
 from torchtitan.distributed.flex_shard import dist_muon  # noqa: E402
 from torchtitan.models.common.attention import attention, gdn, kda  # noqa: E402

@@ -7,7 +7,9 @@ import os
 
 os.environ |= {"TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
 
+import sys
 from dataclasses import dataclass
+from importlib.metadata import version
 from pydoc_data.topics import topics
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +19,8 @@ from torch import Tensor
 from torch.nn.attention.flex_attention import AuxOutput, create_mask
 from torch.nn.functional import scaled_dot_product_attention
 from torchtitan.tools import utils
+
+RELEASE = version("torchtitan").rpartition(".")[0]
 
 
 def _nothing(*args: object) -> None:
@@ -33,8 +37,12 @@ utils.device_module = SimpleNamespace(
     get_device_properties=lambda device: SimpleNamespace(total_memory=1 << 34),
     memory_stats=lambda device: {},
 )
-if not hasattr(torch.distributed, "set_timeout"):  # torch 2.13
-    torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
+if RELEASE == "0.5":  # it imports GPU kernels and a remote storage that the libraries of .ci/titan lack
+    from torchtitan.models.common import attn_gym
+
+    _LATER = "ChunkGdnWarpdrivePacked ChunkKdaWarpdrive StateCheckpoints copy_replay_tails paged_mla_decode"
+    vars(attn_gym).update({name: type(name, (attn_gym._MissingKernel,), {}) for name in _LATER.split()})
+    sys.modules["torch_checkpointing.storage.fsspec_storage"] = SimpleNamespace(FsspecStorageConfig=None)
 
 from torchtitan.components.tokenizer import BaseTokenizer  # noqa: E402
 

@@ -1,4 +1,4 @@
-"""Adapts the trainer of torchtitan 0.4, whose engine runs the forward and backward passes."""
+"""Adapts the trainer of torchtitan 0.4 and 0.5, whose engine runs the forward and backward passes."""
 
 import logging
 import time
@@ -65,7 +65,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         )
         self._balancing = _modules_with(_EXPERT_COUNTS, engine)
         self._clipping = _modules_with(_MAX_LOGITS, engine)
-        self._has_auxiliary_loss = bool(_modules_with("instance_acc", engine))
+        self._has_auxiliary_loss = _at_any_rank(bool(_modules_with("instance_acc", engine)), engine.device)
         self._steady = SteadyCount("labels for each routed token", "data that masks no labels")
         own = {
             # Each shard begins again by itself, as torchtitan's endless loaders do.
@@ -81,6 +81,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             "mesh": engine.parallelism_context._global_meshes["dense"],
         }
         self._tracker_errors = TrackerErrors()
+        self._flops = 0  # since the last entry of the log
         self.job = Trainer(engine.model_parts, engine.optim.optimizers, **with_options(own, options))
         if self._balancing and (self.job.me.replica, self.job.me.position) == (1, 0):
             logging.getLogger("fthsdp").warning(
@@ -90,12 +91,17 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
 
     def _loader(self, shard: int, shards: int) -> _Groups:
         training = self.config.training
+        if hasattr(training, "max_context_length"):  # 0.4
+            inputs = {"max_context_length": training.max_context_length}
+        else:
+            length = self.config.model.max_context_length
+            inputs = {"max_context_length": length, "vision_processor": self.vision_processor}
         loader = self.config.dataloader.build(
             dp_rank=shard,
             dp_world_size=shards,
             tokenizer=self.tokenizer,
-            max_context_length=training.max_context_length,
             num_tokens_per_microbatch=training.num_tokens_per_microbatch_per_dp_rank,
+            **inputs,
         )
         return _Groups(loader, self.num_pp_microbatches)
 
@@ -113,6 +119,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
             if step.first_attempt and step.main_replica and self._validates(step.number):
                 with self.job.pause():
                     self.validator.validate(engine.model_parts, step.number)
+                self._reset_throughput()
             self.train_step(step)
             if step.first_attempt:
                 engine.step_profiler()
@@ -133,7 +140,7 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
         began_s = time.perf_counter()
         for module in self._clipping:  # no update follows a warm-up or a failed attempt
             getattr(module, _MAX_LOGITS).clear()
-        routed_per_label = self._routed_per_label(step)
+        routed_per_label = self._routed_per_label(step) if self._has_auxiliary_loss else None
         for index, group in enumerate(step):
             if index % self._accumulation == 0:  # later microbatches are those of an absent replica
                 for module in self._balancing:
@@ -148,13 +155,14 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
                 self._steady.check(step, float(tokens / routed))
             # An auxiliary loss is a mean over the step's routed tokens, and the update divides by its labels.
             divisor = routed / tokens.clamp(min=1) if routed_per_label is None else routed_per_label
-            loss, _ = engine.forward_backward(
+            result = engine.forward_backward(
                 microbatch_groups=[group],
                 global_loss_token_counts=torch.ones_like(tokens),
                 global_routing_token_counts=divisor,
             )
+            self._flops += getattr(result, "num_flops", 0)  # 0.4 derives them from the tokens
             weight = tokens / engine.parallelism_context.cp  # weights add up along cp
-            step.record(loss if engine.pp_has_last_stage else 0.0, weight=weight)
+            step.record(result.loss if engine.pp_has_last_stage else 0.0, weight=weight)
             began_s = time.perf_counter()
 
     def _routed_per_label(self, step: Step) -> torch.Tensor | None:
@@ -171,8 +179,12 @@ class FaultTolerantTrainer(TitanTrainer):  # type: ignore[misc]
     def _after_update(self, update: Update) -> None:
         if self.engine.optim.ema is not None:
             self.engine.optim.ema.step(update.step)
-        if common.log(self.metrics_processor, update, self._tracker_errors):
-            self.metrics_processor.reset()
+        if common.log(self.metrics_processor, update, self._tracker_errors, self._flops):
+            self._reset_throughput()
+
+    def _reset_throughput(self) -> None:
+        self.metrics_processor.reset()
+        self._flops = 0
 
 
 class _Groups:
@@ -203,6 +215,13 @@ def _modules_with(attribute: str, engine: Any) -> list[torch.nn.Module]:
     return [module for part in engine.model_parts for module in part.modules() if hasattr(module, attribute)]
 
 
+def _at_any_rank(is_true: bool, device: torch.device) -> bool:
+    """Return whether ``is_true`` holds at a rank of the replica, whose pipeline stages have other modules."""
+    count = torch.tensor(int(is_true), device=device)
+    torch.distributed.all_reduce(count)
+    return bool(count)
+
+
 @final_refusals()
 def _check_engine(engine: Any) -> None:
     counts = ["global_loss_token_counts", "global_routing_token_counts"]
@@ -213,17 +232,34 @@ def _check_engine(engine: Any) -> None:
             f"QK-clip would scale the weights of {replicas} replicas differently, each by its own attention "
             "logits: use one replica, or an attention without QK-clip"
         )
+    tables = [module for module in _modules_with("row_mesh", engine) if module.row_mesh is not None]
+    if any(table.row_mesh.size() > 1 for table in tables):
+        raise ConfigError(
+            "an n-gram table whose rows belong to several data-parallel ranks is not supported: give a "
+            "replica one data-parallel rank, or train a model without that table"
+        )
 
 
 @final_refusals()
 def _check(config: Any) -> None:
     common.check_common(config, config._owner if _only_builds(config._owner) else TitanTrainer)
+    balancer = getattr(config.dataloader, "balancer", None)
+    optimizers = config.optim.optimizer.optimizers
     refused = {
         "sdc_replayer": (config.sdc_replayer, "use the job's duplicate_every"),
         "dist_moe_runtime": (config.dist_moe_runtime, "use plain expert parallelism"),
         "dataloader.num_mtp_layers": (
             config.dataloader.num_mtp_layers,
             "train without multi-token prediction",
+        ),
+        # It exchanges microbatches between loaders, but a replica also reads those of an absent one.
+        "dataloader.balancer": (
+            balancer and any(kind.__name__ == "GlobalBalancer" for kind in balancer._owner.__mro__),
+            "use LocalBalancer",
+        ),
+        "moment_cpu_offload_fraction": (
+            any(getattr(optimizer, "moment_cpu_offload_fraction", 0) for optimizer in optimizers),
+            "leave it out",
         ),
         "create_seed_checkpoint": (config.create_seed_checkpoint, "run torchtitan itself for that"),
         "comm.backend": ("fake" in str(config.comm.backend), "do a dry run with fthsdp run"),
@@ -244,5 +280,5 @@ def parse_arguments(arguments: list[str]) -> Any:
     """
     init_logger()
     config = ConfigLoader().load(arguments)
-    config.training.disable_cuda_graphs = True
+    setattr(config.training, common.graphs_setting(config), True)
     return config

@@ -46,14 +46,21 @@ def accumulation(setting: str, size: int, passes: int) -> int:
     return passes // replicas
 
 
+def graphs_setting(config: Any) -> str:
+    """Return the name of the setting in ``config.training`` that turns CUDA graphs off."""
+    since_0_5 = "disable_accelerator_graphs"
+    return since_0_5 if hasattr(config.training, since_0_5) else "disable_cuda_graphs"
+
+
 def check_common(config: Any, stock: type) -> None:
     """Raise ConfigError for a setting that cannot work. ``stock`` is torchtitan's own trainer class."""
     if config._owner is not stock:
         raise ConfigError(f"{config._owner.__name__} has its own training step: choose a language model")
-    if not config.training.disable_cuda_graphs:
-        raise ConfigError("a replayed CUDA graph skips gradient hooks: set training.disable_cuda_graphs")
-    if config.training.enable_cpu_offload:
-        raise ConfigError("training.enable_cpu_offload is not supported: leave it out")
+    if not getattr(config.training, setting := graphs_setting(config)):
+        raise ConfigError(f"a replayed CUDA graph skips gradient hooks: set training.{setting}")
+    for table, name in (("training", "enable_cpu_offload"), ("parallelism", "fsdp_enable_cpu_offloading")):
+        if getattr(getattr(config, table), name, False):  # 0.5 has the second
+            raise ConfigError(f"{table}.{name} is not supported: leave it out")
 
 
 @final_refusals()
@@ -65,17 +72,23 @@ def refuse_resumed(step: int) -> None:
         )
 
 
-def log(metrics: Any, update: Update, errors: TrackerErrors) -> bool:
+def log(metrics: Any, update: Update, errors: TrackerErrors, flops: int = 0) -> bool:
     """Log the loss and the gradient norm of all replicas, and this rank's throughput, if an entry is due.
 
-    Returns whether it logged. A replica that is catching up logs nothing.
+    Returns whether it logged. A replica that is catching up logs nothing. 0.5 needs the ``flops`` since the
+    last entry.
     """
     again = update.step == getattr(metrics, "step_last_log", None)  # after a rollback, 0.4 would divide by 0
     due = metrics.should_log(update.step) and metrics.data_loading_times and not again
     if due:
+        values = (update.step, update.loss, math.nan, update.grad_norm)
         extra = {"lr": update.lr, "replicas": update.replicas}
         with errors.held(Exception):
-            metrics.log(update.step, update.loss, math.nan, update.grad_norm, extra_metrics=extra)
+            if hasattr(metrics, "log_async"):
+                metrics.log_async(*values, extra_metrics=extra, num_flops=flops)
+                metrics.flush()
+            else:
+                metrics.log(*values, extra_metrics=extra)
     return bool(due)
 
 
@@ -104,4 +117,6 @@ def export(job: Trainer, checkpointer: Any, output_folder: str) -> None:
         if Job.execution.scratch is not None:  # a dry run writes no files that could be consolidated
             checkpointer.last_save_in_hf = False
         checkpointer.last_save_model_only = True  # torchtitan's own loader has not moved
+        if hasattr(checkpointer, "_create_last_step_id"):  # 0.5 would add a subfolder of its own
+            checkpointer._create_last_step_id = checkpointer._create_checkpoint_id
         checkpointer.save(job.step, last_step=True)

@@ -1,7 +1,7 @@
 """Checks a framework for the names that its adapter uses, many of which are private.
 
 A release that has these names works; otherwise the error names one it lacks. Only torchtitan is also refused
-by its number, because each of its releases has needed another adapter.
+by its number, because each of its releases has needed changes to its adapter.
 """
 
 import inspect
@@ -41,10 +41,10 @@ def refuse(package: str, missing: str) -> NoReturn:
 def check_torchtitan() -> None:
     """Raise ConfigError for a release beyond those of the extra. A checkout may have no number."""
     with suppress(metadata.PackageNotFoundError):
-        if TorchVersion(version := metadata.version("torchtitan")) >= "0.5.0a0":
+        if TorchVersion(version := metadata.version("torchtitan")) >= "0.6.0a0":
             raise ConfigError(
-                f"torchtitan {version} is installed, and fthsdp works with 0.3 and 0.4: "
-                "run pip install 'torchtitan<0.5'"
+                f"torchtitan {version} is installed, and fthsdp works with 0.3 to 0.5: "
+                "run pip install 'torchtitan<0.6'"
             )
 
 

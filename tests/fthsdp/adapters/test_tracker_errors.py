@@ -16,7 +16,8 @@ from tests.processes import Processes
 
 pytestmark = pytest.mark.slow
 TITAN = """
-from tests.jobs.ordinary.experts import parts
+from benchmarks.training.titan import case_config, log_to
+from pathlib import Path
 from fthsdp.titan import FaultTolerantTrainer
 
 def log(metrics, step):
@@ -24,9 +25,10 @@ def log(metrics, step):
     if step in (2, 4):
         raise RuntimeError(f"the tracker is gone at {step}")
 
-flags = ["--training.seq_len=16", "--training.steps=4", "--metrics.log_freq=1"]
-trainer = FaultTolerantTrainer(parts.debug_config("llama3", 1, flags))
-trainer.metrics_processor.logger.log = log
+config = case_config("llama3", {}, layers=1, steps=4, folder=Path("outputs"), flags=[])
+config.metrics.log_freq = 1
+trainer = FaultTolerantTrainer(config)
+log_to(trainer, log)
 trainer.train()
 """
 
@@ -120,6 +122,7 @@ def test_the_scripts_own_call_event_gets_each_event_once(is_subclass):
     assert events.count("on_step_end") == 6
 
 
+@pytest.mark.titan
 def test_torchtitan_trains_no_step_twice(tmp_path):
     (tmp_path / "train.py").write_text(TITAN)
     with Processes(tmp_path) as job:
