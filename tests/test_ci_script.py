@@ -152,7 +152,7 @@ def test_the_workflow_runs_every_part_nightly():
 
 # A part that notes its run, and then does what the test has put into ``out/PART``.
 STEERED_TOX = """#!/bin/sh
-[ $1 = run ] || exec printf '%s\\n' lint quick package slow surveys cuda newest simulator
+[ $1 = run ] || exec printf '%s\\n' lint quick package slow surveys cuda newest titan simulator
 echo $3 >>out/runs
 [ ! -e out/$3 ] || . out/$3
 """
@@ -222,7 +222,7 @@ def test_the_releases_set_resumes_after_a_failure_and_ctrl_c(steered):
     (steered / "out/slow").write_text("rm out/slow; kill -INT $PPID")
     assert full(steered, status=130)[0] == ["lint", "package", "quick", "slow"]
     ran, output = full(steered)
-    assert ran == ["package", "slow", "cuda", "newest"]
+    assert ran == ["package", "slow", "cuda", "newest", "titan"]
     assert re.search(r"lint: passed earlier after \d+ s\n.*slow: passed after \d+ s in 2 runs", output, re.S)
     assert full(steered)[0] == []
 
@@ -249,7 +249,7 @@ def test_a_part_during_which_the_tree_has_changed_is_not_remembered(steered):
     (steered / "out/quick").write_text("rm out/quick; echo >>tox.ini")
     full(steered)
     shutil.copy(ROOT / "tox.ini", steered)
-    assert full(steered)[0] == ["quick", "slow", "cuda", "newest"]
+    assert full(steered)[0] == ["quick", "slow", "cuda", "newest", "titan"]
 
 
 @pytest.mark.slow

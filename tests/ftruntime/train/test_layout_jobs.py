@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from importlib.util import find_spec
 
 import pytest
 
@@ -23,6 +22,6 @@ def test_parallel_layouts_match_a_single_process_through_a_kill_and_a_layout_cha
     assert output.count("resumed as cp") == 2
 
 
-@pytest.mark.skipif(find_spec("torchtitan") is None, reason="needs torchtitan")
+@pytest.mark.titan
 def test_torchtitan_with_experts_keeps_its_loss_curve_through_a_kill():
     assert "4 steps, 1 kills" in benchmark("benchmarks.training.titan deepseek_v3,fsdp,ep --wait")

@@ -7,13 +7,14 @@ from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
 import torch
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from emulator.virtual.workers.ports import free_port
 from tests.ftruntime.driver.launched import Launched
-from tests.processes import ROOT, Processes
+from tests.processes import Processes
 
 HERE = Path(__file__).parent
 RANKS = 2  # of a replica
@@ -27,6 +28,7 @@ ARGUMENTS = {
     "multimodal": f"steps={STEPS}",
     "experts": f"--training.steps={STEPS}",
 }
+NAMES = [pytest.param(name, marks=[pytest.mark.titan("0.3")] * (name == "experts")) for name in ARGUMENTS]
 # The distance from the stock run's weights, relative to their norm. Ranks add gradients in another order.
 TOLERANCES = {"pretraining": 1e-3, "finetuning": 5e-3, "multimodal": 1e-5, "experts": 1e-4}
 OFFLINE = {"WANDB_MODE": "offline", "WANDB_ERROR_REPORTING": "false", "HF_HUB_OFFLINE": "1"}
@@ -95,7 +97,7 @@ class ConvertedJob(Launched):
     def begin_with_source(self, source, steps):
         """Let the release in ``source`` begin ``steps`` steps, stop it, and return the step that it has
         saved. Only its rows and its log show those, since its store refuses another release's observer."""
-        launcher = self.fthsdp(*self._command, PYTHONPATH=f"{source}:{ROOT}")
+        launcher = self.fthsdp(*self._command, PYTHONPATH=f"{source}:{self.variables['PYTHONPATH']}")
         self._allow(steps)
         self.runs_until(lambda: (self.folder / "rows").exists() and steps - 1 in rows_by_step(self.folder))
         assert str(source) in self.rank(0, 0).environ()["PYTHONPATH"]

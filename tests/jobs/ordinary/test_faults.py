@@ -10,13 +10,13 @@ from click.testing import CliRunner
 from fthsdp.cli import main
 from tests.timeouts import unless_starved
 
-from .jobs import ARGUMENTS, STEPS, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
+from .jobs import NAMES, STEPS, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
 
 pytestmark = pytest.mark.real_time
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-@pytest.mark.parametrize("name", ARGUMENTS)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_job_trains_as_its_stock_run_through_faults(name, replicas, tmp_path, monkeypatch):
     stock = tmp_path / "stock"
     run_stock(name, replicas, stock)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.processes import Processes
 
-from .jobs import ARGUMENTS, HERE, OFFLINE, RANKS, STEPS, distance, rows_by_step
+from .jobs import ARGUMENTS, HERE, NAMES, OFFLINE, RANKS, STEPS, distance, rows_by_step
 
 pytestmark = pytest.mark.real_time
 FEW_STEPS = 4
@@ -51,7 +51,7 @@ def train(name, folder, seed, kills=False):
     return folder
 
 
-@pytest.mark.parametrize("name", ARGUMENTS)
+@pytest.mark.parametrize("name", NAMES)
 def test_the_seed_decides_the_model_and_a_kill_does_not(name, tmp_path, monkeypatch):
     monkeypatch.setattr(f"{distance.__module__}.STEPS", FEW_STEPS)
     first = train(name, tmp_path / "first", 1)

@@ -8,7 +8,7 @@ import pytest
 from tests.processes import Processes
 from tests.timeouts import unless_starved
 
-from .jobs import ARGUMENTS, HERE, OFFLINE, RANKS, STEPS, rows_by_step
+from .jobs import ARGUMENTS, HERE, NAMES, OFFLINE, RANKS, STEPS, rows_by_step
 
 pytestmark = pytest.mark.real_time  # a starved job rightly reports its waits
 HEALTHY_STEPS = 18  # the early checks of a script end with step 16
@@ -22,7 +22,7 @@ WARNINGS = {"multimodal": ["the Sharded data cannot seek"]}
 MOST_IMPORTS = {"pretraining": 150, "finetuning": 200, "multimodal": 50, "experts": 75}
 
 
-@pytest.mark.parametrize("name", ARGUMENTS)
+@pytest.mark.parametrize("name", NAMES)
 def test_the_warnings_of_a_healthy_job_and_the_imports_of_its_restart(name, tmp_path):
     script = shutil.copytree(HERE / name, tmp_path / name) / "converted.py"
     script.write_text(COUNTS_IMPORTS + script.read_text())

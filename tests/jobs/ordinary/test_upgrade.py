@@ -7,7 +7,7 @@ import pytest
 
 from tests.processes import ROOT
 
-from .jobs import ARGUMENTS, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
+from .jobs import NAMES, TOLERANCES, ConvertedJob, distance, rows_by_step, run_stock
 
 pytestmark = pytest.mark.real_time
 RELEASE = "9daca2d0"
@@ -25,7 +25,7 @@ def released_source(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("name", ARGUMENTS)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_job_of_the_last_release_continues(name, released_source, tmp_path):
     with ConvertedJob(name, 1, tmp_path / "converted") as job:
         saved = job.begin_with_source(released_source, 3)
