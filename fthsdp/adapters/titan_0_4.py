@@ -211,7 +211,7 @@ def _only_builds(trainer: type) -> bool:
     return trainer.__bases__ == (TitanTrainer,) and overridden <= {"Config", "_abc_impl"}
 
 
-def _modules_with(attribute: str, engine: Any) -> list[torch.nn.Module]:
+def _modules_with(attribute: str, engine: Any) -> list[Any]:
     return [module for part in engine.model_parts for module in part.modules() if hasattr(module, attribute)]
 
 
