@@ -7,6 +7,7 @@ The private names of torch that differ between versions are in ``train/torch_int
 from __future__ import annotations
 
 import importlib.util
+import os
 import re
 import runpy
 import sys
@@ -43,6 +44,13 @@ def _is_before(release: tuple[int, int]) -> bool:
 def is_torch_old() -> bool:
     """Return whether this torch runs only scripts without a Trainer."""
     return _is_before(OLDEST_FOR_TRAINER)
+
+
+def recorder_variables() -> dict[str, str]:
+    """Return the defaults that turn on gloo's flight recorder, which names the rank that hangs. It is off in
+    torch 2.9. The user's size under its older name stands."""
+    is_off = is_torch_old() and "TORCH_NCCL_TRACE_BUFFER_SIZE" not in os.environ
+    return {"TORCH_FR_BUFFER_SIZE": "2000"} if is_off else {}  # as in later versions
 
 
 def require_torch(subject: str) -> None:

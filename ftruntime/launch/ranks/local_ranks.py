@@ -11,7 +11,7 @@ from typing import IO, Final
 
 import msgspec
 
-from ftruntime.compat.torch_version import is_torch_old, require_torch
+from ftruntime.compat.torch_version import is_torch_old, recorder_variables, require_torch
 from ftruntime.launch.hook import SITE
 from ftruntime.launch.hosts import Assignment
 from ftruntime.launch.ranks.launched_rank import STDOUT
@@ -110,6 +110,7 @@ def job_variables(job: JobSpec, token: str, address: str) -> dict[str, str]:
     interface = interface_name(address)
     return {
         **_defaults(job, interface),
+        **recorder_variables(),
         "GLOO_SOCKET_IFNAME": interface,
         "TORCH_GLOO_LAZY_INIT": str(int(job.ranks > FULL_MESH_RANKS)),
         **({"PYTHONUNBUFFERED": "1"} if job.replicas == 1 else {}),  # as under torchrun
