@@ -35,6 +35,13 @@ def _all_to_all(outputs: list[torch.Tensor], inputs: list[torch.Tensor], group: 
 
 FlexInnerAttention._compiled_flex_attn = dense_attention
 torch.distributed.all_to_all = _all_to_all
+# 0.5 multiplies bfloat16 into float32 gradients, which torch does only on GPUs.
+torch.library.impl("aten::mm.dtype", "CPU", lambda a, b, out_dtype: a.to(out_dtype) @ b.to(out_dtype))
+torch.library.impl(
+    "aten::addmm.dtype_out",
+    "CPU",
+    lambda base, a, b, out_dtype, **more: torch.addmm(base, a.to(out_dtype), b.to(out_dtype), **more),
+)
 
 
 def compute_in(config: Any, dtype: str) -> None:
