@@ -6,9 +6,11 @@ from typing import Final
 from ftruntime.plain_script.copies import PACKAGES
 
 STANDARD: Final = sysconfig.get_path("stdlib")
+SITE: Final = "/ftruntime/launch/site/"  # whose modules are imported without their package
 
 
 def is_own_module(name: str, file: object) -> bool:
     if not isinstance(file, str):
         return name == "__main__"
-    return not ("-packages/" in file or file.startswith(STANDARD) or name.partition(".")[0] in PACKAGES)
+    is_installed = "-packages/" in file or file.startswith(STANDARD)
+    return not (is_installed or SITE in file or name.partition(".")[0] in PACKAGES)
