@@ -21,7 +21,9 @@ torch.manual_seed(0)
 # A dry run tests only what the script uses. This one has buffers, a loader's worker and state of its own.
 layers = nn.Sequential(nn.BatchNorm1d(8, affine=False), nn.Linear(8, 2 * mesh.size()))
 model = fully_shard(layers.to(mesh.device_type), mesh=mesh)
-loader = DataLoader(torch.randn(1 << 18, 8), batch_size=2, shuffle=True, num_workers=1)
+rows = torch.randn(1 << 18, 8)
+# Unless it is forked, a worker runs this script again.
+loader = DataLoader(rows, batch_size=2, shuffle=True, num_workers=1, multiprocessing_context="fork")
 seen = {"samples": 0}
 
 

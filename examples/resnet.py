@@ -60,7 +60,9 @@ args = parser.parse_args()
 
 torch.manual_seed(0)
 device = local_device()
-training = DataLoader(Stripes(range(args.images), augment=True), args.batch, shuffle=True, num_workers=1)
+stripes = Stripes(range(args.images), augment=True)
+# Unless it is forked, a worker runs this script again.
+training = DataLoader(stripes, args.batch, shuffle=True, num_workers=1, multiprocessing_context="fork")
 validation = DataLoader(Stripes(range(args.images, args.images + 128), augment=False), 64)
 stem, blocks = [convolution(3, 16, 3), nn.ReLU()], [Block(16, 16, 1), Block(16, 32, 2), Block(32, 64, 2)]
 model = nn.Sequential(*stem, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, CLASSES)).to(

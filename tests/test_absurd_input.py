@@ -137,7 +137,7 @@ def test_the_manual_states_the_limits():
 @pytest.mark.slow
 def test_absurd_input_is_refused_within_two_gib_of_memory(folder):
     def cap():
-        resource.setrlimit(resource.RLIMIT_AS, (2 << 30, 2 << 30))
+        resource.setrlimit(resource.RLIMIT_DATA, (2 << 30, 2 << 30))  # without CUDA's mapped libraries
         resource.setrlimit(resource.RLIMIT_CPU, (20, 20))
 
     sparse("huge", 5 << 30)

@@ -31,7 +31,7 @@ def count(update: Update) -> None:
 
 
 torch.manual_seed(0)
-loader = DataLoader(Augmented(), 4, shuffle=True, num_workers=1)
+loader = DataLoader(Augmented(), 4, shuffle=True, num_workers=1, multiprocessing_context="fork")
 model = nn.Sequential(nn.Linear(8, 16, bias=False), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, 8))
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)

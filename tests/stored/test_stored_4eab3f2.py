@@ -72,7 +72,7 @@ def test_a_stored_job_continues_to_the_result_of_an_uninterrupted_run(stored, tm
         name: pytest.approx(values, abs=2e-6, rel=1e-5) for name, values in expected.items()
     }
     verdict = json.loads(said("check", "--json", folder))
-    assert verdict["ok"] and verdict["steps_committed"] == ALL_STEPS
+    assert verdict["ok"] and verdict["steps_committed"] == ALL_STEPS - STORED_STEPS  # of its new run
     if kind == "iterable":
         assert len(list(folder.glob("bookmark-loaded-*"))) == 2
     if kind == "shrunk":

@@ -12,7 +12,7 @@ from faultinject.checker import LogReader
 from ftruntime.checkpoints.catalogue import read_seal
 from ftruntime.checkpoints.runs import read_run
 from ftruntime.launch.nodes.host_records import HostRecords
-from tests.stored.store_57def889 import ALL_STEPS, HOSTS, RANKS, crash_test, launch
+from tests.stored.store_57def889 import ALL_STEPS, HOSTS, RANKS, STORED_STEPS, crash_test, launch
 from tests.stored.test_stored import one_in_new_interpreters, opens, said
 from tests.stored.test_stored_4eab3f2 import HERE, read_json
 
@@ -94,7 +94,7 @@ def test_a_stored_job_continues_as_its_release_continued_it(stored, tmp_path, ki
         for name, values in read_json(folder / "continued.json").items()
     }
     verdict = json.loads(said("check", "--json", folder))
-    assert verdict["ok"] and verdict["steps_committed"] == ALL_STEPS
+    assert verdict["ok"] and verdict["steps_committed"] == ALL_STEPS - STORED_STEPS  # of its new run
     if kind == "sharded":
         assert len(list(folder.glob("bookmark-loaded-*"))) == 2
     if kind == "hosts":

@@ -6,6 +6,7 @@ replica only if the script makes a process group.
 
 import atexit
 import functools
+import multiprocessing
 import os
 import re
 import secrets
@@ -29,11 +30,18 @@ POLL_S: Final = 0.1
 QUIET_POLLS: Final = 300
 STORE_S: Final = 1800.0  # torch's default timeout
 APART: Final = "To let each task train alone, set RANK=0 WORLD_SIZE=1 MASTER_ADDR=127.0.0.1 MASTER_PORT=0"
+RUN_AGAIN: Final = (
+    "fthsdp: a worker process runs the whole script again: put its training under "
+    'if __name__ == "__main__":, or give the DataLoader multiprocessing_context="fork"'
+)
 
 
 def adopt_ranks(for_trainer: bool = False) -> None:
     """Set RANK and WORLD_SIZE, unless they are set: from the script's process group, or else from srun.
     Raises ConfigError."""
+    # Such a process has the variables of its rank, and would wait for ever in the rank's place.
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise SystemExit(RUN_AGAIN)
     variables = os.environ
     if "FTHSDP_REPLICA" in variables:
         return

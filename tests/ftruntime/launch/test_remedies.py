@@ -13,6 +13,7 @@ from fthsdp import Trainer
 REPLICA, RANK, LIFE = (int(os.environ[name]) for name in ("FTHSDP_REPLICA", "RANK", "FTHSDP_LIFE"))
 model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.ones_(model.weight)
+torch.multiprocessing.set_start_method("fork")
 data = torch.utils.data.DataLoader(torch.arange(1e5)[:, None], 1, num_workers=int("worker" in sys.argv))
 job = Trainer(model, torch.optim.SGD(model.parameters(), 1e-6), data)
 bad = pathlib.Path("bad")

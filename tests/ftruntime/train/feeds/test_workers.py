@@ -37,3 +37,23 @@ def test_a_worker_ends_when_its_rank_is_killed(tmp_path, method):
         except subprocess.TimeoutExpired:
             worker.kill()
             pytest.fail("the worker has outlived its rank")
+
+
+UNGUARDED = """
+import torch
+from fthsdp import Trainer
+
+model = torch.nn.Linear(1, 1)
+loader = torch.utils.data.DataLoader(torch.ones(8, 1), num_workers=1, multiprocessing_context="forkserver")
+for step in Trainer(model, torch.optim.SGD(model.parameters()), loader).steps(until=2):
+    for x in step:
+        step.backward(model(x).mean())
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_that_runs_the_script_again_does_not_become_a_rank(tmp_path):
+    (tmp_path / "train.py").write_text(UNGUARDED)
+    command = [sys.executable, "-m", "fthsdp", "launch", "--tries", "1", "--", "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 1 and 'multiprocessing_context="fork"' in done.stderr, done.stderr
