@@ -23,7 +23,7 @@ import msgspec
 from emulator.dry_run.scratch import setup
 from faultinject import kind_of
 from faultinject import vocabulary as v
-from faultinject.live.injector import acted_file, struck_file
+from faultinject.live.injector import acted_file, has_acted, struck_file
 from ftruntime.health.limits import HANG_S, notice_seconds
 from ftruntime.launch.hook import hook_variables
 from ftruntime.launch.ranks.fork_server import Fork
@@ -142,8 +142,9 @@ class Scheduler:
         acted_file(self._run.folder, index).touch()
 
     def _has_acted(self, index: int) -> bool:
-        marker = struck_file if kind_of(self._run.faults[index]) in ACT_AT_ONSET else acted_file
-        return marker(self._run.folder, index).exists()
+        if kind_of(self._run.faults[index]) in ACT_AT_ONSET:
+            return struck_file(self._run.folder, index).exists()
+        return has_acted(self._run.folder, index)
 
     def _submit_until_done(self) -> None:
         run = self._run

@@ -9,7 +9,7 @@ import msgspec
 from faultinject import kind_of
 from faultinject._situations import Injection, Recogniser
 from faultinject.journals.run_log import read_config
-from faultinject.live.injector import acted_file, struck_file
+from faultinject.live.injector import has_acted, struck_file
 from faultinject.run_faults import KILLS_A_RANK, KILLS_THE_JOB
 
 from ._story import Injected
@@ -31,7 +31,7 @@ def reach_of(dry_run: DryRunSettings, recogniser: Recogniser) -> dict[str, Any]:
 
 def _injections(dry_run: DryRunSettings) -> Iterator[Injection]:
     for index, kind in enumerate(map(kind_of, dry_run.faults)):
-        if kind in ACT_AT_ONSET or acted_file(dry_run.folder, index).exists():
+        if kind in ACT_AT_ONSET or has_acted(dry_run.folder, index):
             with contextlib.suppress(OSError, msgspec.MsgspecError):
                 content = struck_file(dry_run.folder, index, "anywhere").read_bytes()
                 injected = msgspec.json.decode(content, type=Injected)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import mmap
 import operator
 import os
 import signal
@@ -74,6 +75,12 @@ def acted_file(folder: Path, index: int) -> Path:
     """Return the marker file which records that fault ``index`` has affected the job. It is needed for faults
     that take effect later than they are triggered."""
     return struck_file(folder, index, "acted")
+
+
+def has_acted(folder: Path, index: int) -> bool:
+    """Return whether the marker exists, and is not that of a zombie which has yet to wake."""
+    marker = acted_file(folder, index)
+    return marker.exists() and marker.read_bytes() != b"\0"
 
 
 class Injector:
@@ -221,7 +228,10 @@ class Injector:
         zombie that never wakes is just a crash.
         """
         marker = acted_file(self.folder, self.index_of(fault))
-        _freeze_process(fault.delay, partial(ctypes.PyDLL(None).creat, bytes(marker), 0o644))
+        (draft := marker.with_suffix(".draft")).write_bytes(b"\0")
+        # A call through ctypes would run the audit hooks first, and any other call would release the lock.
+        with draft.replace(marker).open("r+b") as file, mmap.mmap(file.fileno(), 1) as mark:
+            _freeze_process(fault.delay, partial(mark.__setitem__, 0, 1))
 
     def doom_device(self, kind: str, fault: Written | None = None) -> None:
         """Make the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used. At that moment

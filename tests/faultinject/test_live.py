@@ -1,18 +1,15 @@
 """The injector for real processes strikes each fault once, at its onset and its target."""
 
-import ctypes
-import os
 import subprocess
 import sys
 import threading
 import time
-from functools import partial
 
 import pytest
 
 from faultinject.live import effects
 from faultinject.live.driver import _range_bytes
-from faultinject.live.injector import Injector, acted_file
+from faultinject.live.injector import Injector, acted_file, has_acted
 from ftruntime.driver.peers.links import RangeOffer
 from ftruntime.launch.hook import SITE
 from ftruntime.protocol import messages as m
@@ -86,12 +83,11 @@ def test_a_zombie_has_acted_when_any_thread_runs_again(tmp_path, monkeypatch):
     injector = Injector([{"kind": "zombie", "delay": 0.5}], tmp_path, lambda: (0, 0), {})
     marker = acted_file(tmp_path, 0)
     marker.parent.mkdir(exist_ok=True)
-    exists = partial(ctypes.PyDLL(None).access, bytes(marker), os.F_OK)  # keeps the interpreter lock
     frozen = threading.Thread(target=injector.freeze_as_zombie, args=(injector.faults[0],))
     before = time.monotonic()
     frozen.start()
     while frozen.is_alive():
         now = time.monotonic()
-        assert now < before + 0.5 or exists() == 0, "this thread was frozen too, and has woken first"
+        assert now < before + 0.5 or has_acted(tmp_path, 0), "this thread was frozen too, and has woken first"
         before = now
-    assert marker.exists()
+    assert has_acted(tmp_path, 0)

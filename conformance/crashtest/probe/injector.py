@@ -11,7 +11,7 @@ from typing import Final
 
 from faultinject.live import effects, injector
 from faultinject.live.effects import NETWORK_KINDS, STORE_KINDS, SUBMISSION_S, nothing_yet
-from faultinject.live.injector import Effects, Written, acted_file, struck_file
+from faultinject.live.injector import Effects, Written, has_acted, struck_file
 from ftruntime.health.exit_status import FOR_GOOD
 
 from .. import services
@@ -100,7 +100,7 @@ class Injector(injector.Injector):
         replacements could finish the job first."""
         for index, fault, age_s in self.struck("zombie"):
             # The steps next to its onset may have been planned before it froze.
-            if step > (fault.step or 0) + 1 and not acted_file(self.folder, index).exists():
+            if step > (fault.step or 0) + 1 and not has_acted(self.folder, index):
                 time.sleep(max(0.0, fault.delay + SIGNAL_S - age_s))
 
     def launcher(self) -> int:
