@@ -27,7 +27,12 @@ def recipe():
 
 
 def train(trainer):
+    def watch(model, inputs):
+        # A stream warms up on its first rows, also in a run that begins at a later step.
+        if not (hasattr(trainer, "attempt") and trainer.attempt.warm_up):
+            witness.microbatch(trainer.step - 1, inputs[0])
+
     (model,) = trainer.model_parts
-    model.register_forward_pre_hook(lambda model, inputs: witness.microbatch(trainer.step - 1, inputs[0]))
+    model.register_forward_pre_hook(watch)
     trainer.train()
     trainer.close()
