@@ -28,15 +28,14 @@ class _Sum:
     __slots__ = ("counters", "step", "weight")
 
     def __init__(self, step: int) -> None:
-        self.step = step
-        self.weight: int = 0
+        self.step, self.weight = step, 0
         self.counters: dict[str, int] = {}
 
     def add(self, e: Entry) -> int:
         """Add one rank's counters, and return how many ranks the sum now stands for."""
         for name, value in e[7].items():
             self.counters[name] = self.counters.get(name, 0) + value
-        self.weight += e[6]
+        self.weight += int(e[6])
         return self.weight
 
 

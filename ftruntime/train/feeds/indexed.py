@@ -646,14 +646,13 @@ class IndexedFeed(Feed):
         batches = _Reader(loader, self._order, self._seed, self.batch, 0, self._last_epoch, shared=False)
         first = tuple(range(min(self.batch, self._order.size)))
         reader = Prefetcher(_Sampler(loader.dataset, self._order, batches), loader, 1)
-        found: dict[str, str]
-        found: dict[str, str]
         try:  # only in a worker, since the script's own collator must not advance its generator
-            found, *collated = reader.get([(), first] if loader.num_workers else [()], iter(()))
+            answers = reader.get([(), first] if loader.num_workers else [()], iter(()))
         finally:
             reader.close()
+        found: dict[str, str] = answers[0]
         self._is_repeatable = bool(found)
-        self._may_differ |= not all(collated)
+        self._may_differ |= not all(answers[1:])
         return found
 
     def own_draws(self) -> str:

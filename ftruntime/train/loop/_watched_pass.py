@@ -13,7 +13,7 @@ therefore start each bucket at the same place in their passes:
 
 import zlib
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from operator import itemgetter
 from typing import Any, Final
 
@@ -137,7 +137,7 @@ class _Comparison:
         self._extremes = extremes.to("cpu", non_blocking=True)
         if extremes.is_cpu:
             assert handle is not None
-            self._wait = handle.wait
+            self._wait: Callable[[], object] = handle.wait
         else:
             self._wait = torch.accelerator.current_stream(device).record_event().synchronize
 

@@ -195,7 +195,6 @@ def test_a_script_with_one_trainer_continues(python, tmp_path, name, interruptio
     second = python(tmp_path, **slurm(1), WANDB_RUN_ID="b", DATA_DIR="node2")
     if outcome := NEED_A_NAME.get((name, interruption)):
         status, began = outcome
-        status = min(status, 1) if main == "Hydra" else status  # Hydra sets that of a refusal
         assert (second.status, second.printed("model") and second.printed("began")) == (status, began)
     else:
         assert (second.status, second.printed("began")) == (0, [saved_step(first)]), second.output
