@@ -15,7 +15,8 @@ NORM_ERROR = 4e-3  # a CPU, which computes for the mock, adds millions of square
 
 @pytest.fixture
 def program():
-    return pytest.importorskip("tests.emulator.dry_run.killed_program")  # FTAR needs Triton and nixl
+    pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
+    return pytest.importorskip("tests.emulator.dry_run.killed_program")  # FTAR needs Triton too
 
 
 def plain_loop(program, dtype, size, replicas, notes):

@@ -14,7 +14,8 @@ ROOT = Path(__file__).parents[3]
 
 def replicas_after(fault, folder, monkeypatch, sums="ftar", options=(), more_bytes=0):
     """Run the job, check what holds after any fault, and return the notes of both replicas."""
-    pytest.importorskip("tests.emulator.dry_run.peak_program")  # FTAR needs Triton and nixl
+    pytest.importorskip("nixl", reason="pip install 'fthsdp[rdma]' brings nixl")
+    pytest.importorskip("tests.emulator.dry_run.peak_program")  # FTAR needs Triton too
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("FTHSDP_SUMS", sums)
     script = shutil.copy(ROOT / "tests/emulator/dry_run/peak_program.py", folder)
