@@ -78,7 +78,7 @@ class ForkedCommands:
             if key not in self._servers or not self._servers[key].lives:
                 seed = self._variables.get("PYTHONHASHSEED") or "random"
                 with mock.patch.dict(os.environ, self._variables | {ROOM: "." * ROOM_BYTES}, clear=True):
-                    self._servers[key] = ForkServer(seed, [str(ROOT)])
+                    self._servers[key] = ForkServer(seed, [str(ROOT), *_paths(self._variables)])
             return self._servers[key]
 
 

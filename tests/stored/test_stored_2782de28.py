@@ -4,10 +4,12 @@ an uninterrupted run. ``store_2782de28.py`` wrote it, and describes the jobs."""
 import json
 import shutil
 import tarfile
+from importlib.metadata import version
 
 import pytest
 import xxhash
 from click.testing import CliRunner
+from packaging.version import Version
 
 from faultinject.checker import LogReader
 from fthsdp.cli import main
@@ -98,8 +100,14 @@ def test_stored_emulations_open(stored, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", one_in_new_interpreters(COMMANDS, "rollback"))
 @forks_with_transformers
-def test_a_stored_job_continues_from_its_last_step(stored, tmp_path, kind):
+def test_a_stored_job_continues_from_its_last_step(stored, tmp_path, kind, capfd):
     folder = shutil.copytree(stored / kind, tmp_path / kind)
+    if kind == "shuffled" and Version(version("datasets")) >= Version("5.2"):
+        # That library shuffles in another order, so this is other data. ``.ci/oldest`` continues the job.
+        with pytest.raises(AssertionError):
+            assert_continues(folder)
+        assert "is not the job's, and cannot change" in capfd.readouterr().err
+        return
     if kind == "huggingface":
         relocate(folder / "output/fthsdp-saves.json", tmp_path.resolve())
     assert_continues(folder)
