@@ -60,7 +60,8 @@ def test_a_restart_counts_no_future_epoch_and_ends_with_the_last_sample(last_epo
         return torch.load(tmp_path / "result")
 
     first, listed = start(5, until=2)
-    assert listed == [0, 0, 0] and "Growing: epoch 4 of 5" in (tmp_path / "run/output").read_text()
+    assert listed == [0, 0, 0, 0, 1], "a new job also tries whether an epoch can be repeated"
+    assert "Growing: epoch 4 of 5" in (tmp_path / "run/output").read_text()
     second, listed = start(5, until=3)
     assert listed == [0, 0, 0]
     with pytest.raises(SystemExit, match="cannot change stream_ends"):  # although the first epoch is the same

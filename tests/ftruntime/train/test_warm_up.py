@@ -26,6 +26,7 @@ def joining(monkeypatch, model, **settings):
     """A trainer of ``model`` that raises Joined when it would join."""
     for name, value in {**ENVIRONMENT, "FTHSDP_INTERFACE": "127.0.0.1"}.items():
         monkeypatch.setenv(name, value)
+    torch.manual_seed(0)  # replicas without a folder need one
     made = Trainer(model, torch.optim.AdamW(model.parameters()), Samples(), **settings)
 
     def start(until):

@@ -22,7 +22,7 @@ replaced = []
 
 def trial(way):
     def after_update(update):
-        if (update.step, way) == (2, "hook"):
+        if (update.step, way) == (2, "hook") and job.is_main:
             raise ZeroDivisionError
         if (update.step, way) == (3, "interrupted-update"):
             signal.raise_signal(signal.SIGINT)
@@ -68,6 +68,8 @@ for way in sys.argv[1:]:
     with contextlib.suppress(ZeroDivisionError, KeyboardInterrupt, ConfigError):
         trial(way)
     gc.collect()
+    if way == "warm-up":  # that collection has closed the loop, which has released the parameters' hooks
+        gc.collect()
     remains = {
         "models": sum(weight() is not None for weight in weights),
         "threads": threading.active_count(),

@@ -5,6 +5,7 @@ last state says how often each sample was trained. Every read, in any process, a
 """
 
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -125,4 +126,5 @@ def measure(
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # its datasets are local classes
     train(*json.loads(sys.argv[1]))
