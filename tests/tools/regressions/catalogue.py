@@ -1,8 +1,8 @@
 """Reads and replays the regression schedules in ``schedules/`` (see README.md beside this file)."""
 
+import datetime
 import tomllib
 from contextlib import suppress
-from datetime import date
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,7 +32,7 @@ class Schedule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     number: int
     title: str
-    date: date
+    date: datetime.date
     cause: str
     rule: str
     mutant: str
