@@ -6,6 +6,7 @@ by its number, because each of its releases has needed changes to its adapter.
 
 import inspect
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib import metadata
@@ -81,6 +82,6 @@ def check_method(
             refuse(package, f"{name} in {method.__qualname__}")
     if takes is not None:
         try:
-            inspect.signature(method).bind(None, **dict.fromkeys(takes))
+            inspect.signature(method, annotation_format=Format.FORWARDREF).bind(None, **dict.fromkeys(takes))
         except TypeError as error:
             refuse(package, f"{method.__qualname__}({', '.join(takes)}) ({error})")

@@ -5,6 +5,7 @@ import hashlib
 import inspect
 import math
 import sys
+from annotationlib import Format
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -156,7 +157,8 @@ def _reduction(loss_fn: Any) -> object:
     """Return the ``reduction`` of one of torch's loss modules or functions. A script's own function is
     examined by ``pipeline_loss`` instead."""
     if isinstance(loss_fn, FunctionType | partial):
-        return getattr(inspect.signature(loss_fn).parameters.get("reduction"), "default", None)
+        parameters = inspect.signature(loss_fn, annotation_format=Format.FORWARDREF).parameters
+        return getattr(parameters.get("reduction"), "default", None)
     return getattr(loss_fn, "reduction", None)
 
 

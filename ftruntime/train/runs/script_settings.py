@@ -11,6 +11,7 @@ import hashlib
 import inspect
 import re
 import warnings
+from annotationlib import Format
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -276,7 +277,7 @@ def _schedulers(trainee: TorchTrainee) -> list[StateObject]:
 
 def _needs_metric(scheduler: Any) -> bool:
     try:
-        inspect.signature(scheduler.step).bind()
+        inspect.signature(scheduler.step, annotation_format=Format.FORWARDREF).bind()
     except TypeError:
         return True
     return False

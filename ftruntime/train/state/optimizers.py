@@ -2,6 +2,7 @@
 
 import inspect
 import sys
+from annotationlib import Format
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, TypeAlias
 
@@ -203,7 +204,7 @@ def set_options(group: Options, given: Options) -> None:
 def check_step(stepping: Any, remedy: str = "use one that needs no closure") -> None:
     """Raise ConfigError for an optimizer or scheduler whose ``step`` needs an argument."""
     try:
-        inspect.signature(type(stepping).step).bind(stepping)
+        inspect.signature(type(stepping).step, annotation_format=Format.FORWARDREF).bind(stepping)
     except TypeError as error:
         raise ConfigError(
             f"{type(stepping).__name__} cannot be used: its step is {error}; {remedy}"
