@@ -1,6 +1,6 @@
 """Holds all that a job replaces in torch, where torch has no hook. This folder's README lists it.
 
-Each replacement is a context manager, which puts the original back.
+Each replacement in a rank is a context manager, which puts the original back.
 """
 
 import functools
@@ -21,6 +21,7 @@ from torch.distributed.checkpoint import FileSystemWriter
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
+from torch.utils.data._utils.worker import ManagerWatchdog
 
 from .torch_internals import functional_collectives
 
@@ -319,3 +320,9 @@ def fused_on_shards() -> Iterator[None]:
     """
     with _replaced(torch, **_ON_SHARDS), _replaced(_ADAM, _multi_tensor_adam=_FOREACH_ON_SHARDS):
         yield
+
+
+def let_worker_outlive_parent() -> None:
+    """Keep this loader's worker from ending with its parent, which torch takes for the loader's process."""
+    watchdog: Any = ManagerWatchdog
+    watchdog.is_alive = lambda self: True

@@ -87,6 +87,12 @@ def glimpse(dataset: Any) -> dict[str, Any]:
     return {name: _glimpse_of(value, _DEPTH) for name, value in _attributes_in(dataset).items()}
 
 
+def holds_tensor(dataset: Any) -> bool:
+    """Return whether an attribute of ``dataset`` is a tensor, or has one among a few of its entries."""
+    values = _attributes_in(dataset).values()
+    return any(issubclass(type(one), Tensor) for value in values for one in (value, *_entries_of(value)))
+
+
 def confirm_repeat(dataset: Any, epoch: int, enter: Callable[[int], object], owner: str) -> None:
     """Raise ConfigError unless ``dataset``, which is in ``epoch``, is the same after it has entered the one
     before and then this one again. ``owner`` names what makes the changes."""

@@ -2,6 +2,7 @@
 data streams."""
 
 import copy
+import multiprocessing
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -23,7 +24,7 @@ from ftruntime.protocol.ledger import Ledger, SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
-from ._dataset_changes import confirm_own_epoch
+from ._dataset_changes import confirm_own_epoch, holds_tensor
 from ._epoch_marks import EpochMarks
 from ._pass_order import PassOrder
 from ._sampler_shares import REMEDY, confirmed
@@ -408,7 +409,7 @@ class IndexedFeed(Feed):
         reader.confirms_changes = self._confirms_changes
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
-        self._prefetcher = Prefetcher(reader, self._loader, depth, self._worker_seed(config))
+        self._prefetcher = Prefetcher(reader, self._for_workers(), depth, self._worker_seed(config))
         folder = self.bucket or checkpoints
         replaces = getattr(sampler_of(self._loader), "replacement", False)  # then no row is due exactly once
         if self._values is not None and folder is not None and not (replaces or self._accepts_any):
@@ -463,6 +464,22 @@ class IndexedFeed(Feed):
         numbers = [self._sample_at(slot) for slot in slots] or [0]
         end = self._total - 1 if self._total else max(numbers)
         return min(*numbers, end), min(max(numbers), end)
+
+    def _for_workers(self) -> DataLoader[Any]:
+        """Return a copy of the loader with the settings of the workers."""
+        loader = copy.copy(self._loader)
+        method = loader.multiprocessing_context or multiprocessing.get_start_method(allow_none=True)
+        if loader.num_workers and method in (None, "forkserver") and self._needs_fork():
+            loader.multiprocessing_context = "fork"
+        return loader
+
+    def _needs_fork(self) -> bool:
+        """Whether Python's default, a fork server, is unfit. Unlike in a plain loop, each worker begins the
+        epochs by itself. So it needs the sampler, and must share no tensor that an epoch may overwrite."""
+        dataset, order = self._loader.dataset, self._order
+        if isinstance(order, ReplayedOrder):
+            return holds_tensor(dataset) or not order.dataset_epoch.can_be_sent
+        return hasattr(dataset, "set_epoch") and holds_tensor(dataset)
 
     def _worker_seed(self, config: JobConfig) -> int:
         """Return another seed for each share if the dataset or the collator may have its own generator,
@@ -641,7 +658,7 @@ class IndexedFeed(Feed):
         because a dataset may open files at its first read, which later workers must not inherit."""
         if position:
             return {}
-        loader = copy.copy(self._loader)
+        loader = self._for_workers()
         loader.num_workers = min(loader.num_workers, 1)
         batches = _Reader(loader, self._order, self._seed, self.batch, 0, self._last_epoch, shared=False)
         first = tuple(range(min(self.batch, self._order.size)))

@@ -11,6 +11,8 @@ from typing import Any
 import psutil
 from torch.utils.data import DataLoader
 
+from ftruntime.train._torch_patches import let_worker_outlive_parent
+
 _RANK_POLL_SECONDS = 0.2
 
 
@@ -38,6 +40,7 @@ def tied(worker_init_fn: Callable[[int], None] | None) -> Callable[[int], None]:
 def _start_worker(rank_pid: int, worker_init_fn: Callable[[int], None] | None, worker: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     threading.Thread(target=_exit_with_rank, args=(rank_pid,), daemon=True).start()
+    let_worker_outlive_parent()
     if worker_init_fn is not None:
         worker_init_fn(worker)
 
@@ -47,7 +50,7 @@ def _exit_with_rank(rank_pid: int) -> None:
 
     A scheduler sends its notice to all processes, but the rank needs data until it has saved a checkpoint. A
     worker that outlived its rank would keep the rank's sockets open. The rank need not be the worker's
-    parent: with the start method "forkserver", that is a server that lives as long as its workers.
+    parent: with the start method "forkserver", that is a server, which outlives the rank but not a notice.
     """
     with contextlib.suppress(psutil.NoSuchProcess):
         rank = psutil.Process(rank_pid)
