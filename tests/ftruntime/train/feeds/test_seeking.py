@@ -154,7 +154,8 @@ def test_only_a_distant_range_needs_a_seek():
 def test_a_lagging_shard_is_sought_in_another_process_until_its_replica_is_back(workers):
     def make(shard, shards):
         noisy = lambda rows: torch.tensor(rows) + random.random()  # noqa: E731
-        return DataLoader(Counting(shard, shards, reads=reads), 2, num_workers=workers, collate_fn=noisy)
+        forked = {"num_workers": workers, "multiprocessing_context": "fork"} if workers else {}
+        return DataLoader(Counting(shard, shards, reads=reads), 2, collate_fn=noisy, **forked)
 
     reads = []
     job = FedJob(lambda: Sharded(make, 2)).run(10)
