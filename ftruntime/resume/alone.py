@@ -37,7 +37,7 @@ class Start(NamedTuple):
     taken:     the jobs of this process's earlier Trainers
     is_base:   whether ``given`` is known to be a base model, and not one of this command's jobs
     can_test:  whether it can repeat a step
-    sbatch:    how its Slurm job was submitted: with a "dependency", or else as a task of an "array"
+    sbatch:    how its Slurm job was submitted: as a task of an "array", or else with a "dependency"
     """
 
     note: JobNote

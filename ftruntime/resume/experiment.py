@@ -102,9 +102,9 @@ def slurm_attempt() -> dict[str, str]:
 
 
 def slurm_submission() -> Literal["", "dependency", "array"]:
-    if os.environ.get("SLURM_JOB_DEPENDENCY"):
-        return "dependency"
-    return "array" if os.environ.get("SLURM_ARRAY_JOB_ID") else ""
+    if os.environ.get("SLURM_ARRAY_JOB_ID"):  # its tasks share a dependency, and are no chain
+        return "array"
+    return "dependency" if os.environ.get("SLURM_JOB_DEPENDENCY") else ""
 
 
 def restarts(attempts: Mapping[str, str], earlier: Mapping[str, str]) -> bool:

@@ -240,7 +240,7 @@ def test_a_new_pod_with_another_seed_is_refused_only_if_that_may_be_chosen(start
 SUBMISSIONS = {
     "sbatch": {},
     "chain": {"SLURM_JOB_DEPENDENCY": "afterany:7"},
-    "array": {"SLURM_ARRAY_JOB_ID": "7"},
+    "array": {"SLURM_ARRAY_JOB_ID": "7", "SLURM_JOB_DEPENDENCY": "afterok:6"},  # which all its tasks have
 }
 SMALL, LARGE, NONE = (7, 8), (4_000_000, 4_000_001), (1 << 50, 1 << 51)
 
