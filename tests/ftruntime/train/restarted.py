@@ -112,11 +112,12 @@ def train(launch, until, frozen=0, uses_moments=False, killed_at=None, donor_die
     job = Trainer(model, optimizer, data, scheduler=scheduler, save_every=2, config=config, audit=True)
     size = sum(map(len, job.trainee.state()))
     own_note = partial(note, launch=launch, is_restart=is_restart, replica=replica)
-    own_note(step=job.step, weights=digest(model), shared=job.trainee.stored_bytes() / size)
+    own_note(step=job.step, weights=digest(model))
     is_first = True
     for step in job.steps(until):
         if not step.warm_up:
-            own_note(step=step.number, weights=digest(model), **moved(size) if is_first else {})
+            shared = {"shared": job.trainee.stored_bytes() / size}  # a finished job links its files only now
+            own_note(step=step.number, weights=digest(model), **moved(size) | shared if is_first else {})
             is_first = False
             if (step.number, replica, job.me.position, is_restart) == (killed_at, replicas - 1, 0, False):
                 while not job._process.head.checkpoints:

@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import re
 import shutil
 import signal
 import sys
@@ -227,7 +228,9 @@ def test_a_refused_launch_changes_nothing_that_is_stored(replicas, tmp_path, cap
 
     def stored():
         paths = [*volume.rglob("*"), *folder.glob("journals/*.json")]
-        return {one: one.is_dir() or one.read_bytes() for one in paths if not one.name.startswith("history-")}
+        paths = [one for one in paths if not one.name.startswith("history-")]
+        # In job.json, that setting is of whichever replica has written last.
+        return {one: one.is_dir() or re.sub(rb'"replaces":".*?",', b"", one.read_bytes()) for one in paths}
 
     def runs():
         """A launch with a new folder notes its id, and its replicas meet in ``starts``."""
