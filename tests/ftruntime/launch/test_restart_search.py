@@ -478,6 +478,6 @@ def test_the_search_catches_a_bug_in_each_rule(monkeypatch, machine, owner, meth
     assert take in source
     exec(source.replace(take, put), vars(inspect.getmodule(owner)), made)
     monkeypatch.setattr(owner, method, made[method])
-    search = settings(SEARCH, max_examples=300, phases=[Phase.generate], report_multiple_bugs=False)
+    search = settings(SEARCH, max_examples=2000, phases=[Phase.generate], report_multiple_bugs=False)
     with pytest.raises(AssertionError):
         run_state_machine_as_test(machine, settings=search)
