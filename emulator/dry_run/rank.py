@@ -207,7 +207,7 @@ def _watch_optimizers(dry_run: DryRunSettings, machine: Machine) -> None:
         add_group(*args, **kwargs)
 
     def stepped(*arguments: object) -> None:
-        if not machine.user_pid:
+        if not (machine.computed or machine.skipped):  # a step on the CPU may yet initialize CUDA
             note_optimizer(dry_run.folder, has_stepped=True)
 
     replace(torch.optim.Optimizer, add_param_group=add_noted)

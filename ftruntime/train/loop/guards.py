@@ -488,8 +488,8 @@ class Guards(StateGuards):
 
     def _changed_gradient(self, param: Any) -> ConfigError:
         return ConfigError(
-            f"the gradient of {self._names[param]} was changed before replicas summed it: replace clipping "
-            "by max_norm=, and do the rest in before_update="
+            f"the gradient of {self._names[param]} was changed before replicas summed it: remove zero_grad() "
+            "from the loop, replace clipping by max_norm=, and do the rest in before_update="
         )
 
     def close(self) -> None:

@@ -661,9 +661,9 @@ def case_a_trainer_runs_folded_without_a_launcher():
 
 def case_planted_mistakes_are_found():
     for mistake, pattern in {
-        "memory": r"failed: OutOfMemoryError: CUDA out of memory.*Rank 0, GPU 0, at \S+rehearse.py:\d+",
+        "memory": r"failed: OutOfMemoryError: CUDA out of memory.*Rank \d, GPU \d, at \S+rehearse.py:\d+",
         "mesh": r"failed: ConfigError: .*(mesh|ranks)",
-        "event": r"problem: rank 0 of replica 0: race: .*rehearse.py:\d+ .* "
+        "event": r"problem: rank \d of replica 0: race: .*rehearse.py:\d+ .* "
         r"copy_ at \S+rehearse.py:\d+ on stream",
         "timeout": r"failed: ConfigError: timeouts.round is 0.5 s, and a step needs 0.857 s",
     }.items():

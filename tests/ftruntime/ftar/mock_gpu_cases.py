@@ -151,7 +151,7 @@ def case_an_offloaded_optimizer_trains_like_the_cpu():
 def case_gradients_that_are_zeroed_between_microbatches_are_refused():
     model = fully_shard(scripts.network().cuda(), mesh=replica_mesh())
     optimizer = torch.optim.AdamW(model.parameters(), foreach=True)
-    with pytest.raises(ConfigError, match="changed between the backward passes"):
+    with pytest.raises(ConfigError, match=r"remove zero_grad\(\) from the loop"):
         for step in Trainer(model, optimizer, data=scripts.loader(), accumulation=2).steps(2):
             for x, y in step:
                 optimizer.zero_grad(set_to_none=False)

@@ -15,7 +15,7 @@ model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.ones_(model.weight)
 torch.multiprocessing.set_start_method("fork")
 data = torch.utils.data.DataLoader(torch.arange(1e5)[:, None], 1, num_workers=int("worker" in sys.argv))
-job = Trainer(model, torch.optim.SGD(model.parameters(), 1e-6), data)
+job = Trainer(model, torch.optim.SGD(model.parameters(), 1e-6), data, batch="elastic")
 bad = pathlib.Path("bad")
 for step in job.steps(until=20_000 if "sample" in sys.argv else 12):
     for x in step:
