@@ -56,7 +56,7 @@ if __name__ == "__main__":
         save_file(weights, "export/model.safetensors")
         save_file(weights, "adapter.safetensors")
         subprocess.run("rm removed.pt && cp last.pt copied.pt && mv last.pt moved.pt", shell=True, check=True)
-        torch.jit.save(torch.jit.script(model), "model.ts")
+        torch._C.PyTorchFileWriter("model.ts").write_end_of_file()  # native code opens the file
         torch.export.save(torch.export.export(model, (torch.ones(8),)), "model.pt2")
         with gzip.open("model.pt.gz", "wb") as file:
             torch.save(weights, file)

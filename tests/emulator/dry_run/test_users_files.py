@@ -94,6 +94,8 @@ import itertools, multiprocessing, threading
 import torch
 from fthsdp import Sharded, Trainer, local_device
 
+multiprocessing.set_start_method("fork")
+
 def produce(shard, batches, has_ended):
     for number in itertools.takewhile(lambda _: not has_ended.is_set(), itertools.count()):
         batches.put([shard + number / 100, shard - number / 100])

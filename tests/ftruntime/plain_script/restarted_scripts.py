@@ -33,8 +33,8 @@ def script(habits, is_restart):
         }
         if "safetensors" in habits:
             safetensors.torch.save_file(weights, file)
-        elif "jit" in habits:  # no hook sees it
-            torch.jit.save(torch.jit.trace(model, torch.ones(8)), file)
+        elif "native" in habits:  # no hook sees it
+            torch._C.PyTorchFileWriter(file).write_end_of_file()
         elif "dcp" in habits:
             dcp.save(weights, checkpoint_id=file)
         else:

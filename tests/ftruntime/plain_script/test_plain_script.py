@@ -241,7 +241,7 @@ def test_an_unasked_restart_trains_only_if_it_resumes_and_destroys_nothing(tmp_p
         *("adam", "sgd", "sgd unseeded", "peeks", "peeks sgd unseeded", "peeks saves-first", "clears", "rm"),
         *("saves-first", "saves-first renames", "saves-first safetensors", "saves-first dcp"),
         *("weights-only", "safetensors", "clears weights-only", "rm weights-only", "tidies"),
-        *("from-base", "from-base weights-only", "from-base unsaved", "unsaved", "jit"),
+        *("from-base", "from-base weights-only", "from-base unsaved", "unsaved", "native"),
     )
     expected = dict.fromkeys([*(f"loads {more}" for more in resuming), "asked"], "trains")
     expected |= dict.fromkeys(["loads tidies", "loads tidies sgd", "loads saves-first sgd"], "trains")
