@@ -92,7 +92,10 @@ class ObjectPath:
         retries = retries and client is not None
         try:
             if client is None:  # no listings are cached, because other processes write too
-                client, _ = fsspec.url_to_fs(key[0], skip_instance_cache=True, use_listings_cache=False)
+                options: dict[str, Any] = {"skip_instance_cache": True, "use_listings_cache": False}
+                if self.url.startswith("s3:"):  # or s3fs asks for an object's size before each read
+                    options["max_concurrency"] = 1
+                client, _ = fsspec.url_to_fs(key[0], **options)
                 _clients[key] = client
             return act(client)
         except FileNotFoundError, FileExistsError:

@@ -111,6 +111,7 @@ def test_a_library_reads_from_its_server_and_its_writes_are_dropped(library, ser
         ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "HF_TOKEN", "WANDB_API_KEY"), "0" * 40
     )
     quiet = {"AWS_EC2_METADATA_DISABLED": "true", "WANDB_ERROR_REPORTING": "false", "HF_HUB_OFFLINE": "0"}
+    quiet["HF_HUB_ETAG_TIMEOUT"] = "60"  # httpx overflows on a huge one from the environment
     with Processes(tmp_path, **servers, **keys, **quiet) as script:
         script.working_directory = scratch.work
         variables = hook_variables("emulator.dry_run.rank") | setup.variables(scratch, script.variables)
