@@ -24,7 +24,8 @@ def main(config):
     job = Trainer(model, optimizer, data, batch="constant", state=state, after_update=after_update)
     for step in job.steps(until=config.steps):
         for images, captions in step:
-            witness.microbatch(step.number, images)
+            if not step.warm_up:  # that may use the stream's first rows, which it does not train
+                witness.microbatch(step.number, images)
             step.backward(model(images, captions))
     weights = parts.gathered(model, ema)
     if job.is_main:
