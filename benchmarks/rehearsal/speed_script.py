@@ -18,6 +18,7 @@ from torch._subclasses import FakeTensorMode
 from torch.distributed._tools import fake_collectives  # noqa: F401  (it gives collectives meta kernels)
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
@@ -90,6 +91,7 @@ def main(way: str) -> None:
     if way == "meta":  # FSDP2 refuses this device, and needs a module with its streams.
         vars(torch)["meta"] = SimpleNamespace(**vars(torch.cpu) | {"current_device": lambda: None})
         FSDPParamGroup._validate_no_meta_params = lambda self: None  # type: ignore[method-assign]
+        vars(_fsdp_collectives)["record_grad_output_stream"] = lambda buffer, stream: None
     mesh = init_device_mesh(DEVICES[way], (RANKS,))
     for build in (llama, resnet, mixtral):
         for sharded in (False, True):
