@@ -21,9 +21,8 @@ from torch.distributed.checkpoint import FileSystemWriter
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
-from torch.utils.data._utils.worker import ManagerWatchdog
 
-from .torch_internals import functional_collectives
+from .torch_internals import ManagerWatchdog, functional_collectives
 
 CLIPPING: Final = ((clip_grad, "_clip_grads_with_norm_"), (nn.utils, "clip_grads_with_norm_"))
 EVALUATION_STARTS: Final = (
