@@ -1,5 +1,7 @@
 """The injector for real processes strikes each fault once, at its onset and its target."""
 
+import ctypes
+import os
 import subprocess
 import sys
 import threading
@@ -83,11 +85,20 @@ def test_a_zombie_has_acted_when_any_thread_runs_again(tmp_path, monkeypatch):
     injector = Injector([{"kind": "zombie", "delay": 0.5}], tmp_path, lambda: (0, 0), {})
     marker = acted_file(tmp_path, 0)
     marker.parent.mkdir(exist_ok=True)
+    libc, mark = ctypes.PyDLL(None), ctypes.create_string_buffer(1)
+
+    def is_marked():
+        """Unlike ``has_acted``, this keeps the interpreter lock, so the zombie cannot write meanwhile."""
+        descriptor = libc.open(bytes(marker), os.O_RDONLY)
+        libc.read(descriptor, mark, 1)
+        libc.close(descriptor)
+        return mark.raw == b"\1"
+
     frozen = threading.Thread(target=injector.freeze_as_zombie, args=(injector.faults[0],))
     before = time.monotonic()
     frozen.start()
     while frozen.is_alive():
         now = time.monotonic()
-        assert now < before + 0.5 or has_acted(tmp_path, 0), "this thread was frozen too, and has woken first"
+        assert now < before + 0.5 or is_marked(), "this thread was frozen too, and has woken first"
         before = now
     assert has_acted(tmp_path, 0)
