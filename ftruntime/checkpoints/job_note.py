@@ -122,6 +122,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     parent:    the checkpoint from which FTHSDP_BEGIN_WITH has made it begin
     left:      how the script has left the training loop early
     replaces:  the id of a job of the same experiment that no start takes any more
+    array_task:  its index in a Slurm array
     """
 
     host: str = ""
@@ -143,6 +144,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     left: Literal["", "break", "error"] = ""
     replaces: str = ""
     stages: tuple[str, ...] = ()
+    array_task: str = ""
 
     @property
     def stage(self) -> str:

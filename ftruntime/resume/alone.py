@@ -6,7 +6,7 @@ goes on from, and then the one among them that is its own.
 
 import shlex
 from collections.abc import Collection
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -37,7 +37,7 @@ class Start(NamedTuple):
     taken:     the jobs of this process's earlier Trainers
     is_base:   whether ``given`` is known to be a base model, and not one of this command's jobs
     can_test:  whether it can repeat a step
-    sbatch:    how its Slurm job was submitted: as a task of an "array", or else with a "dependency"
+    is_chain:  whether its Slurm job was submitted with a dependency
     """
 
     note: JobNote
@@ -46,7 +46,7 @@ class Start(NamedTuple):
     taken: Collection[str]
     is_base: bool
     can_test: bool
-    sbatch: Literal["", "dependency", "array"] = ""
+    is_chain: bool = False
 
     def has_base_of(self, job: StoredJob) -> bool:
         """Whether ``job`` began with this start's FTHSDP_BEGIN_WITH, or only went on by hand with one."""
@@ -58,6 +58,10 @@ class Start(NamedTuple):
 
     def changes(self, job: StoredJob, is_restart: bool = False) -> Change:
         return changes_in(_differences(self.note, job, is_restart))
+
+    def has_command_of(self, job: StoredJob) -> bool:
+        """Whether ``job`` was started with these arguments, variables and source files."""
+        return not self.changes(job) & (Change.COMMAND | Change.SOURCE)
 
 
 def choose(start: Start, jobs: Jobs) -> Choice:
@@ -102,7 +106,9 @@ def _found(start: Start, jobs: Jobs) -> Choice:
     replaced = {job.note.replaces for job in heirs}
     jobs = [job for job in jobs if job.note.process and job.id not in replaced]
     restarted = [job for job in jobs if job.id in own]
-    earlier = [job for job in _trials_with(restarted, here, jobs) if _is_elsewhere(job, here)]
+    # An earlier job of a chain was joined only for one command and source, and other trials began anew.
+    joined = list(filter(start.has_command_of, restarted)) or restarted
+    earlier = [job for job in _trials_with(joined, here, jobs) if _is_elsewhere(job, here)]
     earlier = [job for job in earlier if state_of(job) in ENDED and job.note.replaces not in own]
     groups: list[Jobs] = [[*restarted, *earlier]]
     groups += [_trials_with([job], here, jobs) for job in _unfinished(start, jobs)]
@@ -122,16 +128,22 @@ def _unfinished(start: Start, jobs: Jobs) -> Jobs:
     has stopped waits only for the next job of a Slurm chain. Elsewhere the user runs the command again."""
     here = start.note
 
+    def is_other_task(job: StoredJob) -> bool:
+        return here.array_task not in ("", job.note.array_task)
+
     def waits(job: StoredJob) -> bool:
         is_reseeded = SEED in _differences(here, job)
         if state_of(job) is State.INTERRUPTED:  # a seed may be drawn at each start, but an array sweeps it
-            return not (is_reseeded and start.sbatch == "array")
-        return _has_stopped_elsewhere(job, here) and (start.sbatch == "dependency" or not is_reseeded)
+            return not (is_reseeded and is_other_task(job))
+        return _has_stopped_elsewhere(job, here) and (start.is_chain or not is_reseeded)
 
-    found = [job for job in jobs if job.saved and job.id not in start.taken and waits(job)]
+    # A later Trainer that has died before its first save still leads to the finished ones before it.
+    found = [job for job in jobs if (job.saved or job.note.number) and job.id not in start.taken]
     found = [job for job in found if ARGUMENTS in job.note.description.command and start.has_base_of(job)]
-    found = [job for job in found if not start.changes(job) & (Change.COMMAND | Change.SOURCE)]
-    return sorted(found, key=lambda job: (bool(start.changes(job)), -_age(job)))
+    found = [job for job in found if waits(job) and start.has_command_of(job)]
+    return sorted(
+        found, key=lambda job: (not job.saved, bool(start.changes(job)), is_other_task(job), -_age(job))
+    )
 
 
 def _trials_with(found: Jobs, here: JobNote, jobs: Jobs) -> Jobs:
@@ -173,7 +185,7 @@ class _Trials:
         self._peers = peers = [job for job in peers if job.note.shares(here, TASK)]
         self._trials = [job for job in trials if job in peers and job.note.shares(here, NAME)]
         self._found = {job.id: _differences(here, job, job in passed) for job in peers}
-        if not (is_named or SEED in here.description.hints or start.sbatch == "dependency"):
+        if not (is_named or SEED in here.description.hints or start.is_chain):
             # Nothing tells the next job of a chain from a further run of a script that stops early.
             for job in (job for job in peers if _has_stopped_elsewhere(job, here)):
                 self._found[job.id]["the seed, of which the script sets none"] = Change.WEIGHTS

@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 from ftruntime.checkpoints.inventory import READ_VARIABLE, variable_digests
 from ftruntime.checkpoints.job_note import (
@@ -101,10 +101,9 @@ def slurm_attempt() -> dict[str, str]:
     return {f"{SLURM_JOB} {job}": str(int(os.environ.get("SLURM_RESTART_COUNT") or 0))} if job[1] else {}
 
 
-def slurm_submission() -> Literal["", "dependency", "array"]:
-    if os.environ.get("SLURM_ARRAY_JOB_ID"):  # its tasks share a dependency, and are no chain
-        return "array"
-    return "dependency" if os.environ.get("SLURM_JOB_DEPENDENCY") else ""
+def is_slurm_chain() -> bool:
+    """Whether this Slurm job has waited for another. An array's tasks share that, and are no chain."""
+    return bool(os.environ.get("SLURM_JOB_DEPENDENCY")) and not os.environ.get("SLURM_ARRAY_JOB_ID")
 
 
 def restarts(attempts: Mapping[str, str], earlier: Mapping[str, str]) -> bool:

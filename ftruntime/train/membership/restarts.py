@@ -49,7 +49,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.resume.alive import Sign
 from ftruntime.resume.alone import Export, Start, cannot_tell, choose, state_of
 from ftruntime.resume.choice import Choice
-from ftruntime.resume.experiment import digests_of_file, slurm_attempt, slurm_submission, variables_in
+from ftruntime.resume.experiment import digests_of_file, is_slurm_chain, slurm_attempt, variables_in
 from ftruntime.resume.table import Action, State
 from ftruntime.train.model.replica_collectives import gathered
 
@@ -138,6 +138,7 @@ class Restarts:
             description=Description(command),
             process=process.name,
             number=len(process.taken),
+            array_task=variables.get("SLURM_ARRAY_TASK_ID", ""),
         )
         self._sources: dict[str, bytes] = {}
         self._choice = Choice(Action.BEGIN)
@@ -322,7 +323,7 @@ class Restarts:
             taken=list(process.taken),
             is_base=process.is_base or self._given != process.given,  # or the script has set it itself
             can_test=can_test,
-            sbatch=slurm_submission(),
+            is_chain=is_slurm_chain(),
         )
 
     def _places(self) -> list[Path]:

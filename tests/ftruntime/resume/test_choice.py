@@ -261,8 +261,10 @@ SMALL, LARGE, NONE = (7, 8), (4_000_000, 4_000_001), (1 << 50, 1 << 51)
 )
 def test_a_later_slurm_job_is_a_further_run_or_the_next_of_a_chain(starts, left, seeds, name, outcomes):
     for (place, variables), expected in zip(SUBMISSIONS.items(), outcomes.split(), strict=True):
-        start = partial(starts.alone, name=name, FTHSDP_CHECKPOINTS=place, **variables)
-        saved = save(*start(program=Program(seed=seeds[0]), left=left, SLURM_JOB_ID=7)[:2])
+        start = first = partial(starts.alone, name=name, FTHSDP_CHECKPOINTS=place, **variables)
+        if place == "array":
+            first, start = (partial(start, SLURM_ARRAY_TASK_ID=task) for task in (0, 1))
+        saved = save(*first(program=Program(seed=seeds[0]), left=left, SLURM_JOB_ID=7)[:2])
         refusal = pytest.raises(ConfigError, match=r"the seed.*BEGIN_WITH.*FTHSDP_CHECKPOINTS")
         with refusal if expected == "stops" else nullcontext():
             found = start(program=Program(seed=seeds[1]), SLURM_JOB_ID=8)[2]
@@ -270,6 +272,16 @@ def test_a_later_slurm_job_is_a_further_run_or_the_next_of_a_chain(starts, left,
         if expected == "stops":
             found = start(program=Program(seed=seeds[1]), SLURM_JOB_ID=8, FTHSDP_BEGIN_WITH=saved)[2]
             assert Path(found).resolve() == saved
+
+
+@pytest.mark.parametrize("seed", [LARGE[0], NONE[0]], ids=["drawn", "none"])
+def test_each_task_of_a_resubmitted_array_continues_its_own_job(starts, seed):
+    def task(array, index):
+        variables = {"SLURM_ARRAY_JOB_ID": array, "SLURM_ARRAY_TASK_ID": index, "SLURM_JOB_ID": array + index}
+        return starts.alone(program=Program(seed=seed + array + index), **variables)
+
+    saved = [save(*job[:2]) for job in [task(100, index) for index in range(3)]]
+    assert [Path(task(200, index)[2]).resolve() for index in range(3)] == saved
 
 
 @pytest.mark.parametrize("argument", ["a.ini", "--config=a.cfg", "a.py", "@a.txt"])

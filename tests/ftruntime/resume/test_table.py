@@ -133,7 +133,8 @@ def test_a_mended_export_changes_only_paths_and_what_is_named_after_it(old, new,
 
 @pytest.mark.slow
 def test_no_story_breaks_a_promise():
-    counts, findings = search(stand_in, [*range(60), 139, 1161, 1306, 6164, 102330, 203598, 204479, 301571])
+    found_before = [139, 1161, 1306, 6164, 10180, 10651, 102330, 203598, 204479, 301571]
+    counts, findings = search(stand_in, [*range(60), *found_before])
     assert not findings and min(counts["continued"], counts["refusals"], counts["named"]) > 5
 
 
