@@ -23,9 +23,9 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleInterleaved1F1B
 from torch.distributed.tensor import DTensor
 
-from ftruntime.checkpoints import newest
 from ftruntime.train import Trainer, job_size, replica_mesh
 from tests.ftruntime.forked_jobs import REPLICAS, TIMEOUTS, Kills, run_job
+from tests.ftruntime.resume.chosen import newest
 from tests.ftruntime.train.layout_model import LENGTH, VOCABULARY, Model, loss_of, parallelize
 
 PAIRS = [",".join(pair) for pair in itertools.combinations(("pp", "fsdp", "cp", "ep", "tp"), 2)]

@@ -493,35 +493,6 @@ def sizes_in(folder: Path) -> dict[str, int]:
     return sizes
 
 
-def newest(path: Path, era: Callable[[Path], tuple[int, ...]] = lambda checkpoint: ()) -> Path:
-    """Return the newest intact, recorded checkpoint at or below ``path``. Checkpoints are ordered by
-    ``era(checkpoint)`` first, and then by step.
-
-    Raises BadCheckpoint if there is none.
-    """
-    found = recorded(path)
-    if not found:
-        raise BadCheckpoint(f"{path} has no recorded checkpoint: give a folder in which a job has saved some")
-    found.sort(key=lambda one: (era(one), _step_of(one), (one / RECORDED).stat().st_mtime), reverse=True)
-    for one in found:
-        if whole(one):
-            return one
-    raise BadCheckpoint(f"{path} has {len(found)} recorded checkpoints, and all are damaged")
-
-
-def _step_of(checkpoint: Path) -> Step:
-    """Return the step of ``checkpoint``. If its manifest is damaged, the step is taken from its name.
-
-    Raises BadCheckpoint if the checkpoint's format is too new. Skipping such a checkpoint would make the job
-    resume from an older one.
-    """
-    check_format(checkpoint)
-    try:
-        return manifest(checkpoint).step
-    except BadCheckpoint:
-        return step_in(checkpoint)
-
-
 def step_in(checkpoint: Path) -> int:
     """Return the step in the name of ``checkpoint``, or 0 if it has none."""
     named = re.match(r"step-(\d+)", checkpoint.name)
@@ -544,7 +515,7 @@ def damage(path: Path, hashed_bytes: float = math.inf, frozen_too: bool = True) 
     verified for at most ``hashed_bytes`` bytes. The remaining files only have to exist."""
     try:
         if (path / RECORDED).exists():
-            manifest(path)
+            read_seal(path)
         folder = files_of(path)
         sizes = sizes_in(folder)
         shards = sorted(fnmatch.filter(sizes, "rank-*.shard"))
@@ -701,9 +672,3 @@ def read_seal(path: Path) -> Seal:
     except (OSError, ValueError) as error:
         raise BadCheckpoint(f"{file} cannot be read: {error}") from None
     return seal
-
-
-def manifest(path: Path) -> Manifest:
-    """Read the manifest of the checkpoint at ``path``. Raises BadCheckpoint."""
-    seal = read_seal(path)
-    return Manifest(seal.step, seal.lineage, seal.ledger)

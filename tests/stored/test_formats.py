@@ -14,7 +14,8 @@ from emulator.virtual.results.run_folder import RunDir
 from faultinject.checker import LogReader
 from faultinject.journals.run_log import Folding, read_config, read_folding, write_folding
 from fthsdp.commands.faults import _reached
-from ftruntime.checkpoints import PlainStorage, manifest, newest
+from ftruntime.checkpoints import PlainStorage
+from ftruntime.checkpoints.catalogue import read_seal
 from ftruntime.checkpoints.inventory import checkpoints_of
 from ftruntime.checkpoints.jobs import job_notes
 from ftruntime.checkpoints.runs import write_skips
@@ -25,6 +26,7 @@ from ftruntime.stores import history_of
 from ftruntime.stores.durable import DurableRegister
 from ftruntime.stores.query import connect
 from ftruntime.system.formats import header, refusal, refusal_of_json
+from tests.ftruntime.resume.chosen import newest
 
 NEWER = 8
 FILES = {
@@ -36,7 +38,7 @@ FILES = {
     "report.json": ({"format": NEWER, "points": []}, lambda file: _reached(file.parent)),
     "connect.json": ({"format": NEWER}, lambda file: connect(str(file.parent), "job")),
     "journals/job.json": ({"format": NEWER}, lambda file: read_config(file.parents[1])),
-    "step-4/format.json": ({"format": NEWER}, lambda file: manifest(file.parent)),
+    "step-4/format.json": ({"format": NEWER}, lambda file: read_seal(file.parent)),
     "checkpoints-at": ({"format": NEWER}, lambda file: checkpoints_of(file.parent)),
     "launched.json": ({"format": NEWER}, lambda file: checkpoints_of(file.parent)),
     "job-1.json": ({"format": NEWER}, lambda file: job_notes(file.parent)),
@@ -68,9 +70,9 @@ def test_checkpoints_say_their_format_and_those_without_a_number_are_read(tmp_pa
     shelf.write("one", np.arange(5, dtype=np.uint8))
     assert list(shelf.read("one", 5)) == [0, 1, 2, 3, 4]
     (tmp_path / "one/recorded.json").write_text('{"step": 3, "lineage": "a", "ledger": [1]}')
-    assert manifest(tmp_path / "one").step == 3
+    assert read_seal(tmp_path / "one").step == 3
     (tmp_path / "one/format.json").write_text('{"format": 1}')
-    assert manifest(tmp_path / "one").step == 3
+    assert read_seal(tmp_path / "one").step == 3
 
 
 def test_a_newest_checkpoint_with_a_newer_format_is_refused_and_not_skipped(tmp_path):

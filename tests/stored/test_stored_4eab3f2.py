@@ -12,7 +12,9 @@ import pytest
 from emulator.forecast.answer import Answer
 from emulator.forecast.job_file import read_job
 from faultinject.checker import LogReader
-from ftruntime.checkpoints import PlainStorage, manifest, newest
+from ftruntime.checkpoints import PlainStorage
+from ftruntime.checkpoints.catalogue import read_seal
+from tests.ftruntime.resume.chosen import newest
 from tests.stored.store_4eab3f2 import ALL_STEPS, LAUNCH_OPTIONS, STORED_STEPS, launch
 from tests.stored.test_stored import one_in_new_interpreters, opens, said
 
@@ -47,12 +49,12 @@ def test_stored_journals_are_read_completely_and_pass_the_same_checks(stored, na
 
 @pytest.mark.parametrize("name", LAUNCH_OPTIONS)
 def test_the_newest_stored_checkpoint_is_that_of_the_last_step(stored, name):
-    assert manifest(newest(stored / name / "checkpoints")).step == STORED_STEPS
+    assert read_seal(newest(stored / name / "checkpoints")).step == STORED_STEPS
 
 
 def test_the_checkpoint_of_a_stored_rehearsal_is_read(stored):
     (last,) = stored.glob("rehearsal/checkpoints/*/step-8-*")
-    assert manifest(last).step == 8
+    assert read_seal(last).step == 8
     assert PlainStorage(last.parent, 1).read(last.name, 64).any()  # the 16 numbers of a folded rank
 
 

@@ -9,12 +9,13 @@ import pytest
 from click.testing import CliRunner
 
 from fthsdp.commands.checkpoints import checkpoints
-from ftruntime.checkpoints import PlainStorage, newest
+from ftruntime.checkpoints import PlainStorage
 from ftruntime.checkpoints.catalogue import WITHDRAWN, damage
 from ftruntime.checkpoints.object_path import location
 from ftruntime.launch.command import launch
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint
+from tests.ftruntime.resume.chosen import newest
 
 NAMES = ["step-1-a-milestone", "step-2-a", "step-3-a", "step-4-a"]
 

@@ -22,7 +22,7 @@ from click.testing import CliRunner
 from emulator.virtual.workers.ports import free_port
 from fthsdp import Trainer
 from fthsdp.commands.checkpoints import checkpoints
-from ftruntime.checkpoints import BadCheckpoint, deadline, newest, object_path, request_counts
+from ftruntime.checkpoints import BadCheckpoint, deadline, object_path, request_counts
 from ftruntime.checkpoints.catalogue import POINTER, damage, data_of, delete, files_of, read_seal
 from ftruntime.checkpoints.inventory import choose_checkpoints, inventory
 from ftruntime.checkpoints.object_path import location
@@ -41,6 +41,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 from tests.ftruntime.driver.launched import Launched
 from tests.ftruntime.launch.job_lives import play
 from tests.ftruntime.launch.operated import finish_extend_and_go_back
+from tests.ftruntime.resume.chosen import newest
 from tests.ftruntime.train.restarted import Played, build
 from tests.ftruntime.train.test_shelf import flat, trained
 

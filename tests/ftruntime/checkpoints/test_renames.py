@@ -7,13 +7,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from ftruntime.checkpoints import catalogue, newest
+from ftruntime.checkpoints import catalogue
 from ftruntime.checkpoints.catalogue import POINTER, damage, is_published
 from ftruntime.checkpoints.inventory import inventory
 from ftruntime.checkpoints.rotation import refuse_unusable
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Checkpoint, Written
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
+from tests.ftruntime.resume.chosen import newest
 from tests.ftruntime.train.test_shelf import flat, trained
 
 NAME = "step-1-0123abcd"

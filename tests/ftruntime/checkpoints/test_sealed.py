@@ -11,7 +11,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 
-from ftruntime.checkpoints import BadCheckpoint, newest
+from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints.catalogue import WITHDRAWN, damage
 from ftruntime.checkpoints.runs import Run, origin_of, run_of, write_run, write_skips
 from ftruntime.protocol.config import JobConfig, Origin
@@ -23,7 +23,7 @@ from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.feeds.bookmarks import Bookmark, Bookmarks
 from ftruntime.train.feeds.shard_lengths import ShardLengths
 from ftruntime.train.state.trainee import TorchTrainee
-from tests.ftruntime.resume.chosen import last_saved
+from tests.ftruntime.resume.chosen import last_saved, newest
 from tests.ftruntime.train.test_shelf import flat, trained
 
 

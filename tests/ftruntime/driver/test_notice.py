@@ -9,10 +9,10 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from ftruntime.checkpoints import newest
 from ftruntime.driver.notice import Notice
 from ftruntime.health.limits import notice_seconds
 from ftruntime.protocol.errors import ConfigError
+from tests.ftruntime.resume.chosen import newest
 from tests.processes import Processes
 
 from .launched import listening

@@ -23,9 +23,9 @@ from torch.utils.data import DataLoader, TensorDataset
 from examples.shrink import distributed, loss_of, mesh_of, sequences, transformer
 from fthsdp import Step, Trainer, Update
 from fthsdp.cli import main as command_line
-from ftruntime.checkpoints import newest
 from ftruntime.launch.job import LaunchedJob, Options
 from tests.ftruntime.forked_jobs import TIMEOUTS, Forked
+from tests.ftruntime.resume.chosen import newest
 
 BATCH, MAX_NORM = 2, 0.3
 

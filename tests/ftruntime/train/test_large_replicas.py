@@ -6,11 +6,11 @@ from click.testing import CliRunner
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from fthsdp.commands.checkpoints import checkpoints
-from ftruntime.checkpoints import newest
 from ftruntime.checkpoints.catalogue import damage
 from ftruntime.train.checkpoints.restore import copy_of, load_state
 from ftruntime.train.feeds.feed import FeedState
 from ftruntime.train.state.trainee import TorchTrainee
+from tests.ftruntime.resume.chosen import newest
 from tests.ftruntime.train import rank_costs
 
 pytestmark = pytest.mark.slow

@@ -12,10 +12,10 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.testing import assert_close
 
 from fthsdp import Trainer
-from ftruntime.checkpoints import newest
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.planner import Members
 from ftruntime.protocol.shrink import ShrunkLayout
+from tests.ftruntime.resume.chosen import newest
 
 from .scripts import Both, Centred, loader, loss_of, network, train, two_optimizers
 

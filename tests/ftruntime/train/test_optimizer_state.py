@@ -16,8 +16,8 @@ from torch.testing import assert_close
 from torch.testing._internal.two_tensor import TwoTensor
 
 from fthsdp import ConfigError, Trainer
-from ftruntime.checkpoints import newest
 from ftruntime.train.state.trainee import TorchTrainee
+from tests.ftruntime.resume.chosen import newest
 
 from .scripts import loader, loss_of, network, train
 from .test_trainee import norm_of, plan, state_of, sums_of

@@ -4,8 +4,9 @@ import psutil
 import pytest
 
 from faultinject.checker import check
-from ftruntime.checkpoints import manifest, newest
+from ftruntime.checkpoints.catalogue import read_seal
 from tests.event_logs import whole_log
+from tests.ftruntime.resume.chosen import newest
 from tests.processes import Processes
 
 from .running import ROOT, SMALL, end_equal, held
@@ -63,7 +64,7 @@ def test_a_job_goes_on_with_more_replicas_of_fewer_ranks_and_trains_every_sample
         first.until_printed("replica 0 step 10 ")
         first.until(lambda: any(first.folder.glob("checkpoints/*/*/recorded.json")))
         kill_all(first, launcher)
-    origin = manifest(newest(tmp_path / "first/checkpoints"))
+    origin = read_seal(newest(tmp_path / "first/checkpoints"))
     with Processes(tmp_path / "second") as second:
         start(second, 2, 1, "--begin-with", first.folder / "checkpoints")
         assert second.statuses() == [0], second.output

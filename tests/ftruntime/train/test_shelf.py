@@ -10,16 +10,18 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 import xxhash
+from msgspec.structs import astuple
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
-from ftruntime.checkpoints import BadCheckpoint, Manifest, manifest, newest
-from ftruntime.checkpoints.catalogue import draft_of
+from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints.catalogue import draft_of, read_seal
 from ftruntime.protocol.head import Checkpoint
 from ftruntime.train.checkpoints import dcp_storage as shelf_file
 from ftruntime.train.checkpoints import tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.model.replica_collectives import Held
 from ftruntime.train.state.trainee import TorchTrainee
+from tests.ftruntime.resume.chosen import newest
 
 from .test_trainee import make, norm_of, plan, state_of, sums_of
 
@@ -117,7 +119,7 @@ def test_a_new_job_begins_with_the_newest_complete_checkpoint(kept):
     with pytest.raises(BadCheckpoint, match="no recorded checkpoint"):
         newest(older.parent.parent)
     shelf.settle([Checkpoint(path.name, step, "", (1, 2)) for step, path in ((3, older), (4, newer))], 3)
-    assert newest(older.parent.parent) == newer and manifest(newer) == Manifest(4, "", (1, 2))
+    assert newest(older.parent.parent) == newer and astuple(read_seal(newer))[:3] == (4, "", (1, 2))
     (newer / "__0_0.distcp").write_bytes(b"torn")
     assert newest(older.parent.parent) == older
     shutil.rmtree(older)
