@@ -11,21 +11,18 @@ import argparse
 import os
 import signal
 import sys
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from benchmarks.comparison import cases, real_bytes_storage
+from benchmarks.comparison import real_bytes_storage
 from benchmarks.comparison.real_bytes_run import RANK, USUAL_STEPS, Cost, Row, medians, running
 from benchmarks.pages import machine, markdown, seconds_text, versions, write_measured
-from benchmarks.training import lora_costs
-from tests.conformance.compared_jobs import Ours, Shape, lighthouse
+from tests.conformance.compared_jobs import lighthouse
 
-ON_THE_PAGE = ("alone", "parts", "replicas", "torchft", "kills", "lora", "storage", "pauses")
+ON_THE_PAGE = ("alone", "parts", "replicas", "torchft", "storage")
 PARTS = (*ON_THE_PAGE, "recoveries")
 RECOVERIES = 10
 COMPARED = ["state", "what", "fthsdp", "compared with", "ratio", "ratio of CPU time"]
@@ -179,36 +176,6 @@ def recoveries(name: str, python: str, megabytes: int) -> Row:
     return [name, *map(seconds_text, (median(times), min(times), max(times), medians(costs)["cpu"]))]
 
 
-def write_durably(megabytes: int) -> None:
-    with tempfile.TemporaryFile() as file:
-        file.writelines([bytes(10**6)] * megabytes)
-        os.fsync(file.fileno())
-
-
-def stalls(count: int, written_megabytes: int = 0) -> list[float]:
-    """Return the survivors' stall after each of ``count`` kills, which fall evenly over a step."""
-    found = []
-    shape = Shape(patience=2.0, rest_s=0.3)
-    for first in range(0, count, shape.replicas):  # a second kill of a replica would double its backoff
-        with Ours(shape, "") as job, ThreadPoolExecutor(1) as disk:
-            for victim in range(min(shape.replicas, count - first)):
-                job.whole(5)
-                writing = disk.submit(write_durably, written_megabytes) if written_megabytes else None
-                time.sleep(shape.compute_s * len(found) / count)
-                killed = job.kill(victim)
-                survivors = [replica for replica in range(shape.replicas) if replica != victim]
-                while writing and not writing.done():
-                    job.turn()
-                cases.go_on(job, survivors, 0, steps=4)
-                found.append(cases.stall(job, survivors, killed, job.newest(survivors[0])[0])[0])
-    return found
-
-
-def kills(count: int) -> Iterator[Row]:
-    for disk, found in (("idle", stalls(count)), ("another process writes 600 MB", stalls(3, 600))):
-        yield [disk, str(len(found)), seconds_text(median(found)), seconds_text(max(found))]
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument(
@@ -217,7 +184,6 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=PARTS, default=ON_THE_PAGE)
     parser.add_argument("--megabytes", type=int, nargs="+", default=[60, 600], help="multiples of 60")
     parser.add_argument("--runs", type=int, default=3, help="of one process's start and resume")
-    parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--rates", type=int, nargs="+", default=[125, 25], help="of the storage, in MB/s")
     parser.add_argument(
         "--release",
@@ -225,13 +191,13 @@ def main() -> None:
         action="append",
         default=[],
         metavar=("NAME", "PATH"),
-        help="an interpreter with another fthsdp, for the last three parts",
+        help="an interpreter with another fthsdp, for the last two parts",
     )
     parser.add_argument("--write", action="store_true", help="put the tables into real_bytes.md")
     options = parser.parse_args()
     sizes, torchft = options.megabytes, options.torchft_python
-    if options.kills < 1 or any(size < 60 or size % 60 for size in sizes):
-        parser.error(f"give at least one kill and multiples of 60 MB, not {options.kills} and {sizes}")
+    if any(size < 60 or size % 60 for size in sizes):
+        parser.error(f"give multiples of 60 MB, not {sizes}")
     if options.runs < 1:
         parser.error(f"give at least one run, not {options.runs}")
     if min(options.rates) < 1:
@@ -257,20 +223,13 @@ def main() -> None:
         elif part == "torchft":
             table = markdown(COMPARED, list(beside_torchft(max(sizes), torchft)))
             table += f"\n\nThe peer is {versions(torchft, 'torchft-nightly')}."
-        elif part == "kills":
-            table = markdown(["the store's disk", "kills", "median", "worst"], list(kills(options.kills)))
         elif part == "storage":
             torchft_s = torchft_recovery(max(sizes), torchft).get("recovery", {}).get("wall", 0.0)
             lines = real_bytes_storage.rows(systems, max(sizes), options.rates, torchft_s)
             table = markdown(real_bytes_storage.HEADINGS, list(lines))
-        elif part == "pauses":
-            pauses = [real_bytes_storage.pause(*system) for system in systems.items()]
-            table = markdown(real_bytes_storage.PAUSE_HEADINGS, pauses)
-        elif part == "recoveries":
+        else:
             each = [recoveries(*system, max(sizes)) for system in systems.items()]
             table = markdown(["system", "median", "best", "worst", "median CPU time"], each)
-        else:
-            table = markdown(["what", "stock Trainer", "fthsdp", "ratio"], lora_costs.rows())
         print(f"{table}\n{part} took {time.monotonic() - began_s:.0f} s\n", flush=True)
         if options.write:
             write_measured(Path(__file__).with_suffix(".md"), f"{table}\n\n{where}", f"measured {part}")

@@ -1,7 +1,6 @@
 """The part of ``real_bytes.py`` in which jobs restart from a real S3 server, over a link of limited rate."""
 
 import contextlib
-import json
 import os
 import shutil
 import signal
@@ -15,12 +14,9 @@ from typing import NamedTuple
 
 from benchmarks.comparison.real_bytes_run import RANK, Row, Run, running
 from benchmarks.pages import seconds_text
-from tests.emulator.dry_run.users_files import written
 from tests.ftruntime.checkpoints import s3
 
 HEADINGS = ["MB/s", "event", "system", "time", "ratio to `dcp.load`", "states read", "states uploaded"]
-PAUSE_HEADINGS = ["system", "copies in a pause", "copies in a save", "the pause on a mock GPU"]
-PAUSED = Path(s3.__file__).with_name("paused_script.py")
 POD, RESTART, RECOVERY = "a new pod", "a sole replica restarts", "one of two replicas recovers"
 BURST_S = 0.02  # makes up for sleeps that end late
 
@@ -135,12 +131,3 @@ def rows(systems: Mapping[str, str], megabytes: int, rates: Sequence[int], torch
             states = (f"{size / megabytes / 1e6:.2f}" for size in sizes)
             ratio = f"{seconds / plain[rate].seconds:.2f}"
             yield [str(rate), event, name, seconds_text(seconds), ratio, *states]
-
-
-def pause(name: str, python: str) -> Row:
-    """Count the copies of a frozen base that leave a mock GPU."""
-    with running(python) as run:
-        run.fthsdp("run", "--mock-gpu", "h100", "--folder=dry", "--", PAUSED, run.folder)
-        assert run.statuses() == [0], run.diagnosis()
-        found = json.loads((written(run.folder / "dry", run.folder) / "0.json").read_text())
-    return [name, f"{found['pause']:.2f}", f"{found['save']:.2f}", seconds_text(found["pause_s"])]

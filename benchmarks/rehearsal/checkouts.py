@@ -28,13 +28,7 @@ OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1", "WANDB_MODE": "dis
 
 
 def check_out(clones: Path, source: str, folder: Path) -> None:
-    """Write the files of ``OWNER/NAME@COMMIT [PATH ...]`` to a folder, with the data that they need.
-
-    A source without a commit names an installed package, which needs only its data.
-    """
-    if "@" not in source:
-        DATA[source](folder)
-        return
+    """Write the files of ``OWNER/NAME@COMMIT [PATH ...]`` to a folder, with the data that they need."""
     repository, commit, *paths = source.replace("@", " ").split()
     if not (clones / repository).exists():
         sys.exit(f"{clones / repository} is missing: clone github.com/{repository} there")
@@ -73,16 +67,6 @@ def _torchtitan(folder: Path) -> None:
     (folder / "torchtitan/__init__.py").touch()  # or an installed torchtitan would be imported instead
 
 
-def _nanogpt(folder: Path) -> None:
-    for name, split in itertools.product(("openwebtext", "shakespeare_char"), ("train", "val")):
-        _write(folder / "data" / name / f"{split}.bin", _tokens(100_000, 50257))
-
-
-def _llama2c(folder: Path) -> None:
-    for shard in range(2):
-        _write(folder / f"data/TinyStories_all_data/data{shard:02}.bin", _tokens(200_000, 32000))
-
-
 def _modded_nanogpt(folder: Path) -> None:
     """Write the data, and the program with which the log of the record of 2025-01-04 begins."""
     log = next(folder.glob("records/track_1_short/2025-01-04_SoftCap/*.txt")).read_text()
@@ -113,31 +97,12 @@ def _nanochat(folder: Path) -> None:
         )
 
 
-def _word_tokenizer(size: int = 3) -> Any:
+def _word_tokenizer() -> Any:
     tokenizers = import_module("tokenizers")
-    vocabulary = {"end": 0, "some": 1, "words": 2} | {f"word{n}": n for n in range(3, size)}
+    vocabulary = {"end": 0, "some": 1, "words": 2}
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "end"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     return import_module("transformers").PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end")
-
-
-def _trl(folder: Path) -> None:
-    """Write a corpus, and an untrained Llama of two layers with its tokenizer."""
-    transformers = import_module("transformers")
-    config = transformers.LlamaConfig(hidden_size=512, intermediate_size=1024, num_hidden_layers=2)
-    for part in (_word_tokenizer(), transformers.LlamaForCausalLM(config)):
-        part.save_pretrained(folder / "model")
-    _write(folder / "corpus/train.json", (json.dumps({"text": TEXT}) + "\n").encode() * 32)
-
-
-def _peft(folder: Path) -> None:
-    """Write conversations, and the config and a tokenizer of Mistral 7B, without its weights."""
-    folder /= "examples/sft"
-    for part in (_word_tokenizer(32_000), import_module("transformers").MistralConfig()):
-        part.save_pretrained(folder / "model")
-    turns = [{"role": role, "content": TEXT} for role in ("user", "assistant")]
-    for split in ("train", "test"):
-        _write(folder / f"corpus/{split}.json", (json.dumps({"messages": turns}) + "\n").encode() * 64)
 
 
 def _torchtune(folder: Path) -> None:
@@ -168,58 +133,9 @@ def _torchtune(folder: Path) -> None:
     os.truncate(folder / "model/model.safetensors", 8 + len(text) + end)
 
 
-def _mnist(folder: Path) -> None:
-    """Write 256 blank images."""
-    for split in ("train", "t10k"):
-        raw = folder / "data/MNIST/raw"
-        _write(raw / f"{split}-images-idx3-ubyte", struct.pack(">4I", 2051, 256, 28, 28) + bytes(256 * 784))
-        _write(
-            raw / f"{split}-labels-idx1-ubyte",
-            struct.pack(">2I", 2049, 256) + bytes(n % 10 for n in range(256)),
-        )
-
-
-def _examples(folder: Path) -> None:
-    _mnist(folder)
-    _mnist(folder / "mnist_forward_forward")
-    papers = range(2000)
-    _write(folder / "gat/cora/cora.content", b"".join(b"%d 1 0 topic%d\n" % (n, n % 7) for n in papers))
-    _write(folder / "gat/cora/cora.cites", b"".join(b"%d %d\n" % (n, n // 2) for n in papers))
-    for split in ("train", "valid", "test"):
-        _write(
-            folder / f"word_language_model/data/wikitext-2/{split}.txt",
-            " ".join(map(str, range(2000))).encode(),
-        )
-
-
-def _ultralytics(folder: Path) -> None:
-    """Write eight blank images with one box each, and a file in place of the font that it would download."""
-    for number in range(8):
-        _write(folder / f"boxes/labels/{number}.txt", b"0 0.5 0.5 0.4 0.4\n")
-        (folder / "boxes/images").mkdir(exist_ok=True)
-        import_module("PIL.Image").new("RGB", (320, 320)).save(folder / f"boxes/images/{number}.png")
-    _write(
-        folder / "boxes.yaml", f"{{path: {folder}/boxes, train: images, val: images, names: [box]}}".encode()
-    )
-    _write(folder / "Ultralytics/Arial.ttf", b"")
-
-
-def _olmo_core(folder: Path) -> None:
-    _write(folder / "src/data/c4-train.00000-00099.npy", _tokens(1 << 20, 50257))
-    (folder / "src/examples/__init__.py").touch()  # or this project's own examples would be imported instead
-
-
 DATA = {
-    "ultralytics": _ultralytics,
-    "allenai/OLMo-core": _olmo_core,
     "pytorch/torchtitan": _torchtitan,
-    "pytorch/examples": _examples,
-    "huggingface/pytorch-image-models": _mnist,
-    "huggingface/peft": _peft,
     "pytorch/torchtune": _torchtune,
-    "trl": _trl,
-    "karpathy/nanoGPT": _nanogpt,
-    "karpathy/llama2.c": _llama2c,
     "karpathy/nanochat": _nanochat,
     "KellerJordan/modded-nanogpt": _modded_nanogpt,
 }
