@@ -31,23 +31,11 @@ from typing import Any, ClassVar, Final, TypeVar
 
 import pytest
 
-from faultinject.checker.constant_batch import ConstantBatch
-from faultinject.checker.going_back import GoingBack
-from faultinject.checker.run import ALL
-from faultinject.checker.same_program import SameProgram
-from faultinject.checker.shrinking import Shrinking
-from faultinject.checker.whole_checkpoints import WholeCheckpoints
+from faultinject.verdict_tables import MEANINGS
 
 from .processes import Pool
 
-_LATER_GUARANTEES: Final = (
-    ConstantBatch.name,
-    Shrinking.name,
-    GoingBack.name,
-    SameProgram.name,
-    WholeCheckpoints.name,
-)
-GUARANTEES: Final = dict(enumerate([*(one.name for one in ALL), *_LATER_GUARANTEES], 1))
+GUARANTEES: Final = dict(enumerate(MEANINGS, 1))
 RUN_AGAIN: Final = ": run the test again"  # ends the reason of a skip that a certificate cannot rest on
 NOT_RUN: Final = "not run: "  # prefix of the reason of a skip that the environment caused
 DOES_NOT_APPLY: Final = "does not apply: "  # prefix for a capability that this kind of back end cannot have

@@ -8,45 +8,26 @@ from .checker.guarantees import GAPS, HELD, NEVER_CHECKED, NOT_EXERCISED, VIOLAT
 if TYPE_CHECKING:
     from rich.table import Table
 
-# What each invariant of docs/guarantees.md promises.
+# The invariants of docs/guarantees.md, in its order: what each promises, and what a run says nothing about if
+# it has not exercised it.
 MEANINGS = {
-    "agreement": "all ranks update, or none",
-    "atomicity": "a replica's ranks are in sync",
-    "single_lineage": "each step is committed once",
-    "equality": "replicas are bitwise equal",
-    "exactly_once": "each sample is trained once",
-    "gradient": "the right gradients are summed",
-    "convergence": "failed replicas train again",
-    "progress": "a healthy job keeps training",
-    "fencing": "replaced ranks change nothing",
-    "blast_radius": "healthy replicas keep running",
-    "durability": "no step is lost needlessly",
-    "resources": "recoveries leak no memory",
-    "constant_batch": "every step has the full batch",
-    "shrinking": "smaller replicas get less work",
-    "going_back": "rollbacks use the newest step",
-    "same_program": "replicas compute alike",
-    "whole_checkpoints": "saved checkpoints stay valid",
-}
-# What a run says nothing about if it has not exercised the invariant.
-_SUBJECTS = {
-    "agreement": "the commit of a step",
-    "atomicity": "that a replica's ranks stay in step",
-    "single_lineage": "that each step is committed once",
-    "equality": "bitwise equality of replicas",
-    "exactly_once": "exactly-once data",
-    "gradient": "gradient values",
-    "convergence": "recovery of a failed replica",
-    "progress": "time limits on progress",
-    "fencing": "fencing of replaced processes",
-    "blast_radius": "fault isolation",
-    "durability": "loss of committed steps",
-    "resources": "memory leaks",
-    "constant_batch": 'batch="constant"',
-    "shrinking": "replicas with fewer GPUs",
-    "going_back": "rollbacks",
-    "same_program": "that replicas run the same program",
-    "whole_checkpoints": "checkpoint integrity",
+    "agreement": ("all ranks update, or none", "the commit of a step"),
+    "atomicity": ("a replica's ranks are in sync", "that a replica's ranks stay in step"),
+    "single_lineage": ("each step is committed once", "that each step is committed once"),
+    "equality": ("replicas are bitwise equal", "bitwise equality of replicas"),
+    "exactly_once": ("each sample is trained once", "exactly-once data"),
+    "gradient": ("the right gradients are summed", "gradient values"),
+    "convergence": ("failed replicas train again", "recovery of a failed replica"),
+    "progress": ("a healthy job keeps training", "time limits on progress"),
+    "fencing": ("replaced ranks change nothing", "fencing of replaced processes"),
+    "blast_radius": ("healthy replicas keep running", "fault isolation"),
+    "durability": ("no step is lost needlessly", "loss of committed steps"),
+    "resources": ("recoveries leak no memory", "memory leaks"),
+    "constant_batch": ("every step has the full batch", 'batch="constant"'),
+    "shrinking": ("smaller replicas get less work", "replicas with fewer GPUs"),
+    "going_back": ("rollbacks use the newest step", "rollbacks"),
+    "same_program": ("replicas compute alike", "that replicas run the same program"),
+    "whole_checkpoints": ("saved checkpoints stay valid", "checkpoint integrity"),
 }
 
 
@@ -81,9 +62,7 @@ def invariants_table(
         if name not in left_out:
             text = verdict(name, found, expected)
             text = GAPS if text == HELD and not is_whole else text
-            table.add_row(
-                name, f"{found['checked']:,}", f"{found['violated']:,}", text, MEANINGS.get(name, "")
-            )
+            table.add_row(name, f"{found['checked']:,}", f"{found['violated']:,}", text, MEANINGS[name][0])
     return table
 
 
@@ -96,7 +75,7 @@ def untested(
     of them if the ``guarantees`` show no recovery."""
     has_recovered = not guarantees or guarantees["catch-up convergence"]["verdict"] != NOT_EXERCISED
     return {
-        name: _SUBJECTS.get(name, name)
+        name: MEANINGS[name][1]
         for name, found in invariants.items()
         if (text := verdict(name, found, expected)) == NOT_EXERCISED
         or (name == "convergence" and text == HELD and not has_recovered)

@@ -29,7 +29,7 @@ class Agreement(Invariant):
             return
         if first is not None:
             message = f"{life} rank {e[4]} has {verdict} round {round}, which {life} has {first} before"
-            self.fail(message, e, round=round, members=(life.key,))
+            self.fail(message, e)
             return
         life.decided[round] = verdict
         if len(life.decided) > WINDOW:

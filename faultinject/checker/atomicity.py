@@ -33,7 +33,7 @@ class Atomicity(Invariant):
         if round == life.base_round:
             if life.base != e[6]:
                 what = f"{life} computes round {round} on {short(life.base)} and on {short(e[6])}"
-                self.fail(what, e, round=round, members=(life.key,))
+                self.fail(what, e)
         elif round > life.base_round:
             life.base_round = round
             life.base = e[6]
@@ -50,7 +50,7 @@ class Atomicity(Invariant):
         if e[6] and life.at_top != life.width and life.leads(e[4]) and not self._only_logs_lag(life, e[5]):
             behind = life.width - life.at_top
             message = f"{life} rank {e[4]} applies round {e[5]} while {behind} of its replica's ranks lag"
-            self.fail(message, e, round=e[5], members=(life.key,))
+            self.fail(message, e)
         self._move(e, life, (e[13], e[14]))
 
     def _only_logs_lag(self, life: Life, round: int) -> bool:
@@ -62,15 +62,14 @@ class Atomicity(Invariant):
     def on_installed(self, e: Entry, life: Life) -> None:
         self._move(e, life, (e[5], e[6]))
 
-    def on_initial(self, e: Entry, life: Life) -> None:
-        self._move(e, life, (e[5], e[6]))
+    on_initial = on_installed
 
     def _holds(self, e: Entry, life: Life, lineage: str) -> None:
         held = life.state_of(e[4])
         if held is None or held[1] != lineage:
             last = "nothing" if held is None else f"step {held[0]} {short(held[1])}"
             message = f"{life} rank {e[4]} works on {short(lineage)}, but last reported to hold {last}"
-            self.fail(message, e, members=(life.key,))
+            self.fail(message, e)
 
     def _move(self, e: Entry, life: Life, state: State) -> None:
         self.checked += 1
@@ -80,11 +79,11 @@ class Atomicity(Invariant):
                 f"{life} rank {e[4]} goes to step {state[0]} {short(state[1])} where its replica "
                 f"went to step {expected[0]} {short(expected[1])}"
             )
-            self.fail(message, e, members=(life.key,))
+            self.fail(message, e)
         elif len(life.walk) == MAX_SPREAD and not (
             self.world.lacks_heads or life.key in self.world.lost.lives
         ):
-            self.fail(f"{life} has a rank that is {MAX_SPREAD} states behind", e, members=(life.key,))
+            self.fail(f"{life} has a rank that is {MAX_SPREAD} states behind", e)
 
     def on_refold(self, e: Entry) -> None:
         for replica, incarnation, step, lineage, fresh in e[4]:
@@ -95,12 +94,10 @@ class Atomicity(Invariant):
                 continue
             life.reseat(e[2])
             for position, _ in fresh:
-                self._stands(e, life, position, (step, lineage))
-
-    def _stands(self, e: Entry, life: Life, position: int, state: State) -> None:
-        self.checked += 1
-        if life.move(position, state) is not None:
-            self.fail(f"{life} rank {position} begins to be run at another state", e, members=(life.key,))
+                self.checked += 1
+                if life.move(position, (step, lineage)) is not None:
+                    message = f"{life} rank {position} begins to be run at another state"
+                    self.fail(message, e, members=(life.key,))
 
     def on_end(self, e: Entry) -> None:
         for replica, incarnation, *_, healthy in e[2]:

@@ -18,7 +18,7 @@ class Audit:
         self._first: dict[int, dict[str, list[int]]] = {}  # by position and lineage: the digests of the parts
         self._differing: dict[tuple[int, str], list[str]] = {}
 
-    def add_names(self, e: Entry) -> None:
+    def on_audit(self, e: Entry) -> None:
         if e[6]:
             self._gradients[e[4]] = e[6]
             self._part_names[e[4]] = e[7]
@@ -28,7 +28,7 @@ class Audit:
         """How many positions have named the parameters of a model as their state."""
         return len(self._gradients)
 
-    def add_parts(self, e: Entry) -> None:
+    def on_parts(self, e: Entry) -> None:
         position, lineage, digests = e[4:]
         states = self._first.setdefault(position, {})
         first = states.setdefault(lineage, digests)

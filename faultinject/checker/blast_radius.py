@@ -6,7 +6,9 @@ most the stall time that the run's settings allow.
   job is over or stops as a whole. Any other exit counts as caused by another replica's fault.
 - An injected fault must explain every crash; any other crash is a bug of the runtime. A crash ends its
   replica's life: a replica does not run on with a rank missing.
-- A replica with a rank that hangs is ended within ``hang_bound_s`` (``hangs.py``).
+- A replica with a rank that hangs is ended within ``hang_bound_s`` after the rank has stopped. That clock
+  restarts at each fault and each heal, because the bound is for one disturbance, and while the job cannot
+  act, for lack of healthy replicas or of its store.
 - An undisturbed step takes at most twice the usual time plus ``calm_bound_s``. A plan may wrongly presume
   that a returning replica holds the state, but that mistake may cost the others only one attempt.
 - A healthy contributor soon starts computing or votes no. The others must not have to wait for a timeout.
@@ -22,8 +24,7 @@ most the stall time that the run's settings allow.
 import statistics
 from collections import deque
 
-from .entries import Entry
-from .hangs import Hangs
+from .entries import Entry, Member
 from .invariant import Invariant
 from .lives import Life
 from .rounds import Book
@@ -45,7 +46,7 @@ class BlastRadius(Invariant):
         self._restless = False  # a replica came or went
         self._excused = False
         self._unexplained: list[Entry] = []
-        self._hangs = Hangs(world)
+        self._hung_since: dict[Member, float] = {}
         self._tries = 0  # of the open step that failed
         self._stretch = 1.0  # the time of its longest share, as a multiple of the usual one
         self._given_up: tuple[Book, float] | None = None  # an open round that a rank has dropped, and when
@@ -61,7 +62,7 @@ class BlastRadius(Invariant):
         self.checked += 1
         if not self.world.explains_exit(life) and not (e[5] and life.key in self.world.growing):
             if e[5]:
-                self.fail(f"{life} restarts, but no fault was its own", e, members=(life.key,))
+                self.fail(f"{life} restarts, but no fault was its own", e)
             elif not self.world.final:
                 self._unexplained.append(e)
         if not (e[5] or self.world.lives):
@@ -73,19 +74,27 @@ class BlastRadius(Invariant):
         self._look()
         life = self.world.lives.get((e[2], e[3]))
         if life is None:
-            self.fail(f"{e[2]}.{e[3]} crashes, but it is not alive", e, members=((e[2], e[3]),))
+            self.fail(f"{e[2]}.{e[3]} crashes, but it is not alive", e)
         elif not self.world.faults.touched_since(e[2], life.since - UNNAMED_S):
-            self.fail(f"{life} crashes, but no fault was its own", e, members=(life.key,))
+            self.fail(f"{life} crashes, but no fault was its own", e)
 
     def on_hangs(self, e: Entry) -> None:
-        self._hangs.begin((e[2], e[3]), e[1])
+        if (e[2], e[3]) in self.world.lives:
+            self._hung_since.setdefault((e[2], e[3]), e[1])
 
     def _end_hangs(self, e: Entry) -> None:
-        for life, waited in self._hangs.overdue(e[1]):
-            name = f"{life[0]}.{life[1]}"
-            self.fail(
-                f"{name} has a rank that hangs, and was not ended in {waited:.0f} s", e, members=(life,)
-            )
+        world, bound = self.world, self.world.config.hang_bound_s
+        for life, since in list(self._hung_since.items()):
+            if bound is None or life not in world.lives or world.registered[life[0]] > life[1]:
+                del self._hung_since[life]  # it is gone, or another has its place
+            elif not world.enough():
+                self._hung_since[life] = e[1]
+            elif e[1] - since > bound:
+                del self._hung_since[life]
+                message = (
+                    f"{life[0]}.{life[1]} has a rank that hangs, and was not ended in {e[1] - since:.0f} s"
+                )
+                self.fail(message, e, members=(life,))
 
     def on_end(self, e: Entry) -> None:
         self._end_hangs(e)
@@ -98,12 +107,12 @@ class BlastRadius(Invariant):
         if any(healthy for *_, healthy in e[2]):
             for left in self._unexplained:
                 message = f"{left[2]}.{left[3]} leaves for good, but no fault was its own, and others go on"
-                self.fail(message, left, members=((left[2], left[3]),))
+                self.fail(message, left)
 
     # -- what it costs the others ------------------------------------------------------------------
 
     def on_fault(self, e: Entry) -> None:
-        self._hangs.disturbed(e[1])
+        self._hung_since = dict.fromkeys(self._hung_since, e[1])
         self._disturbed += 1
         self._look()
 

@@ -13,6 +13,7 @@ from typing import Any
 from .entries import Member
 
 KINDS = ("corrupt_parameter", "corrupt_optimizer")
+Rank = tuple[Member, int]  # a life and a position
 
 
 class Corrupt:
@@ -20,10 +21,10 @@ class Corrupt:
     showed as a difference from the rank's peers."""
 
     def __init__(self) -> None:
-        self._ranks: dict[tuple[Member, int], bool] = {}  # -> whether it was seen
-        self._in_doubt: set[tuple[Member, int]] = set()
+        self._ranks: dict[Rank, bool] = {}  # -> whether it was seen
+        self._in_doubt: set[Rank] = set()
         self._positions: set[int] = set()
-        self._deferred: dict[tuple[Member, int], tuple[str, int]] = {}  # -> lineage, digest
+        self._deferred: dict[Rank, tuple[str, int]] = {}  # -> lineage, digest
         self.seen = 0
 
     def plant(self, fault: dict[str, Any], registered: list[int]) -> None:
@@ -36,28 +37,32 @@ class Corrupt:
     def has(self, life: Member, position: int) -> bool:
         return bool(self._ranks) and (life, position) in self._ranks
 
-    def doubt(self, life: Member, position: int) -> None:
-        """Mark a rank as possibly corrupt, because it loaded a state with no digest yet to compare with."""
-        self._ranks[life, position] = False
-        self._in_doubt.add((life, position))
-
-    def doubts(self, life: Member, position: int) -> bool:
-        return (life, position) in self._in_doubt
-
     def may_spread(self, position: int) -> bool:
         """Whether a state at this position was ever corrupted, so that a rank may have copied the damage."""
         return position in self._positions
 
-    def differs(self, life: Member, position: int) -> None:
-        """Record that this rank's state differs from its peers', and mark the rank as corrupt."""
-        if not self._ranks.get((life, position), False):
-            self.seen += 1
-        self._ranks[life, position] = True
-        self._in_doubt.discard((life, position))
+    def observe(self, rank: Rank, lineage: str, digest: int, healthy: int | None, copied: bool) -> None:
+        """Take in the ``digest`` of a rank that is corrupt, or has ``copied`` a state that may be.
+        ``healthy`` is the digest of its peers for ``lineage``, if one has logged it."""
+        if healthy is None and copied:
+            self._ranks[rank] = False
+            self._in_doubt.add(rank)
+        elif healthy is None:
+            self._deferred[rank] = lineage, digest
+        elif digest != healthy:
+            self._differs(rank)
+        elif copied or rank in self._in_doubt:
+            self._clear(rank)
 
-    def defer(self, life: Member, position: int, lineage: str, digest: int) -> None:
-        """Keep a corrupt rank's digest, to compare it once a healthy rank reaches ``lineage`` too."""
-        self._deferred[life, position] = lineage, digest
+    def _differs(self, rank: Rank) -> None:
+        self.seen += not self._ranks.get(rank)
+        self._ranks[rank] = True
+        self._in_doubt.discard(rank)
+
+    def _clear(self, rank: Rank) -> None:
+        self._ranks.pop(rank, None)
+        self._deferred.pop(rank, None)
+        self._in_doubt.discard(rank)
 
     def compare_deferred(self, position: int, lineage: str, healthy_digest: int) -> None:
         """Compare the state digests saved from corrupt ranks with the first healthy one for ``lineage``."""
@@ -65,17 +70,9 @@ class Corrupt:
             if (rank[1], reached) == (position, lineage):
                 del self._deferred[rank]
                 if digest != healthy_digest:
-                    self.differs(*rank)
-
-    def repaired(self, life: Member, position: int) -> None:
-        """Stop treating a rank as corrupt, because its state was seen to equal its peers'."""
-        self._ranks.pop((life, position), None)
-        self._deferred.pop((life, position), None)
-        self._in_doubt.discard((life, position))
+                    self._differs(rank)
 
     def forget(self, life: Member) -> None:
         """Forget the corrupt ranks of a life that has ended."""
         for rank in [rank for rank in self._ranks if rank[0] == life]:
-            del self._ranks[rank]
-            self._deferred.pop(rank, None)
-            self._in_doubt.discard(rank)
+            self._clear(rank)

@@ -13,6 +13,7 @@ Entry = list[Any]
 Member = tuple[int, int]  # (replica, incarnation)
 Range = tuple[int, int, int]  # (stream, start, count)
 Gradient = int | list[float]  # one bucket: a digest, or a small tensor logged whole
+WORK = ("computed", "reused", "applied", "dropped")  # entries of one rank about one round
 
 
 class BadEntry(ValueError):
@@ -28,7 +29,7 @@ class Config(msgspec.Struct, frozen=True):
                   (None for either: the run promises no such bound)
     untimed_s: how much longer than usual a round may stay open until a replica has timed its steps
     stream_ends: the number of samples in each stream, if the data has an end
-    positions, counts: in a folded run, the positions that are run, and how many each stands for
+    positions: in a folded run, the positions that are run
     loaders: in a dry run, the positions that have a data loader; the others log the samples dealt to them
     origin_step, origin_ledger: the steps and samples that the initial state was already trained on, if any
     on_unreadable: "wait" if the job promises to wait for a checkpoint that nobody can read
@@ -54,17 +55,14 @@ class Config(msgspec.Struct, frozen=True):
     divisor: str
     lr_scaling: str
     schema: int = 1
-    job: str = ""
     max_stream_lag: int = 0
     catch_up: str = "tap"
-    consensus_faults: bool = False
     store_epoch: int = 0
     hang_bound_s: float | None = None
     calm_bound_s: float | None = None
     untimed_s: float = 0.0
     stream_ends: list[int] = []
     positions: list[int] | None = None
-    counts: list[int] | None = None
     batch: str = "elastic"
     origin_step: int = 0
     origin_ledger: list[int] | None = None
@@ -126,17 +124,24 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     t: float
 
 
-class Meta(_Entry, frozen=True, array_like=True, tag="meta", forbid_unknown_fields=True):
+class OfLife(_Entry, frozen=True):
+    replica: int
+    incarnation: int
+
+
+class OfRank(OfLife, frozen=True):
+    position: int
+
+
+class Meta(_Entry, frozen=True, tag="meta"):
     config: Config
 
 
-class Start(_Entry, frozen=True, array_like=True, tag="start", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
+class Start(OfLife, frozen=True, tag="start"):
     reason: str
 
 
-class Shrunk(_Entry, frozen=True, array_like=True, tag="shrunk", forbid_unknown_fields=True):
+class Shrunk(OfLife, frozen=True, tag="shrunk"):
     """Logs that a newly registered life of a replica has no GPU for the positions ``missing``.
 
     speed:       samples per second, relative to a replica that has all its GPUs
@@ -144,62 +149,46 @@ class Shrunk(_Entry, frozen=True, array_like=True, tag="shrunk", forbid_unknown_
     eased:       whether measured slowdowns also affect how a constant global batch is split among replicas
     """
 
-    replica: int
-    incarnation: int
     missing: list[int]
     speed: Annotated[float, msgspec.Meta(gt=0, le=1)]
     microbatch: Annotated[int, msgspec.Meta(ge=1)]
     eased: bool
 
 
-class Grows(_Entry, frozen=True, array_like=True, tag="grows", forbid_unknown_fields=True):
+class Grows(OfLife, frozen=True, tag="grows"):
     """Logs that a replica which runs on fewer GPUs was told to restart with more."""
 
-    replica: int
-    incarnation: int
 
-
-class Crash(_Entry, frozen=True, array_like=True, tag="crash", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
-    position: int
+class Crash(OfRank, frozen=True, tag="crash"):
     cause: str
 
 
-class RankHangs(_Entry, frozen=True, array_like=True, tag="hangs", forbid_unknown_fields=True):
+class RankHangs(OfRank, frozen=True, tag="hangs"):
     """Logs that a rank has stopped working, though its process lives. The fault may have been injected long
     before: a rank that is to hang in an all-reduce runs on until its next one."""
 
-    replica: int
-    incarnation: int
-    position: int
 
-
-class _EndCause(_Entry, frozen=True, array_like=True, tag="cause", forbid_unknown_fields=True):
+class _EndCause(OfLife, frozen=True, tag="cause"):
     """Precedes the exit of a failed life in a launcher's journal. A merged log does not have it."""
 
-    replica: int
-    incarnation: int
     code: str
     may_still_run: bool
 
 
-class Exit(_Entry, frozen=True, array_like=True, tag="exit", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
+class Exit(OfLife, frozen=True, tag="exit"):
     reason: str
     restart: bool
 
 
-class Fault(_Entry, frozen=True, array_like=True, tag="fault", forbid_unknown_fields=True):
+class Fault(_Entry, frozen=True, tag="fault"):
     fault: dict[str, Any]
 
 
-class Heal(_Entry, frozen=True, array_like=True, tag="heal", forbid_unknown_fields=True):
+class Heal(_Entry, frozen=True, tag="heal"):
     fault: dict[str, Any]
 
 
-class Head(_Entry, frozen=True, array_like=True, tag="head", forbid_unknown_fields=True):
+class Head(_Entry, frozen=True, tag="head"):
     """Logs that the store has accepted a new head which changes the round or the chain of commits."""
 
     version: int
@@ -212,26 +201,21 @@ class Head(_Entry, frozen=True, array_like=True, tag="head", forbid_unknown_fiel
     rollback: Rollback | None
 
 
-class Register(_Entry, frozen=True, array_like=True, tag="register", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
+class Register(OfLife, frozen=True, tag="register"):
+    """Logs that the head has accepted a new life."""
 
 
-class Fenced(_Entry, frozen=True, array_like=True, tag="fenced", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
+class Fenced(OfLife, frozen=True, tag="fenced"):
+    """Logs that the store has refused a write of a life that has a successor."""
 
 
-class Computed(_Entry, frozen=True, array_like=True, tag="computed", forbid_unknown_fields=True):
+class Computed(OfRank, frozen=True, tag="computed"):
     """Logs that a rank has computed gradients, with the state and the samples that it used.
 
     When a step with a constant batch is retried, the rank may keep its gradients and compute only the
     additional samples. ``ranges`` then lists only those samples, but ``grads`` includes the kept gradients.
     """
 
-    replica: int
-    incarnation: int
-    position: int
     round: int
     base_lineage: str
     state_digest: int
@@ -240,21 +224,15 @@ class Computed(_Entry, frozen=True, array_like=True, tag="computed", forbid_unkn
     grads: list[Gradient]
 
 
-class Reused(_Entry, frozen=True, array_like=True, tag="reused", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
-    position: int
+class Reused(OfRank, frozen=True, tag="reused"):
     round: int
     ranges: list[Range]
     grads: list[Gradient]
 
 
-class Applied(_Entry, frozen=True, array_like=True, tag="applied", forbid_unknown_fields=True):
+class Applied(OfRank, frozen=True, tag="applied"):
     """Logs that a rank has applied a round's update, with the summed gradients and both states."""
 
-    replica: int
-    incarnation: int
-    position: int
     round: int
     contributing: bool
     base_lineage: str
@@ -268,33 +246,24 @@ class Applied(_Entry, frozen=True, array_like=True, tag="applied", forbid_unknow
     state_digest: int
 
 
-class Dropped(_Entry, frozen=True, array_like=True, tag="dropped", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
-    position: int
+class Dropped(OfRank, frozen=True, tag="dropped"):
     round: int
 
 
-class Installed(_Entry, frozen=True, array_like=True, tag="installed", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
-    position: int
+class Installed(OfRank, frozen=True, tag="installed"):
     step: int
     lineage: str
     state_digest: int
     source: str
 
 
-class Initial(_Entry, frozen=True, array_like=True, tag="initial", forbid_unknown_fields=True):
-    replica: int
-    incarnation: int
-    position: int
+class Initial(OfRank, frozen=True, tag="initial"):
     step: int
     lineage: str
     state_digest: int
 
 
-class Audited(_Entry, frozen=True, array_like=True, tag="audit", forbid_unknown_fields=True):
+class Audited(OfRank, frozen=True, tag="audit"):
     """Logs the layout of a rank's data and state, once in each life of a job that has ``audit=True``.
 
     samples:    digests of some samples, each under a name that must mean the same sample in every process
@@ -302,72 +271,53 @@ class Audited(_Entry, frozen=True, array_like=True, tag="audit", forbid_unknown_
     parts:      the names of the parts of the state
     """
 
-    replica: int
-    incarnation: int
-    position: int
     samples: dict[str, str]
     gradients: list[tuple[str, int, int, int]]
     parts: list[str]
 
 
-class Parts(_Entry, frozen=True, array_like=True, tag="parts", forbid_unknown_fields=True):
+class Parts(OfRank, frozen=True, tag="parts"):
     """Logs a separate digest for each named part of a rank's state, so that a mismatch can be located. The
     rank's next log entry reports that state as a whole."""
 
-    replica: int
-    incarnation: int
-    position: int
     lineage: str
     digests: list[int]
 
 
-class Samples(_Entry, frozen=True, array_like=True, tag="samples", forbid_unknown_fields=True):
+class Samples(OfRank, frozen=True, tag="samples"):
     """Logs which batches of iterable data a rank read for its next gradients, if ``audit=True``.
 
     batches:  for each batch its shard, its number in that shard, its epoch, and a digest of each sample
     """
 
-    replica: int
-    incarnation: int
-    position: int
     batches: list[tuple[int, int, int, list[int]]]
 
 
-class Fed(_Entry, frozen=True, array_like=True, tag="fed", forbid_unknown_fields=True):
+class Fed(OfRank, frozen=True, tag="fed"):
     """Logs the samples that a rank's feed handed out for its next gradients. ``part`` is the rank's
     data-parallel index. ``is_stream`` says that they are only the places that a stream was asked for."""
 
-    replica: int
-    incarnation: int
-    position: int
     part: int
     runs: list[Range]
     is_stream: bool
 
 
-class Tally(_Entry, frozen=True, array_like=True, tag="tally", forbid_unknown_fields=True):
+class Tally(OfRank, frozen=True, tag="tally"):
     """Follows ``fed`` in an audited job. The rank's batches had so many readable ``samples``, or 0 if another
     rank counts them. The job sums that number with its gradients, as this ``element`` of ``bucket``, which
     counts from the end."""
 
-    replica: int
-    incarnation: int
-    position: int
     bucket: int
     element: int
     samples: int
 
 
-class Placeholder(_Entry, frozen=True, array_like=True, tag="placeholder", forbid_unknown_fields=True):
+class Placeholder(OfRank, frozen=True, tag="placeholder"):
     """Logs that in this life of a dry run's replica, the ranks without a loader train the model of
     ``exact_training.py``. One rank of each process writes it."""
 
-    replica: int
-    incarnation: int
-    position: int
 
-
-class Overwritten(_Entry, frozen=True, array_like=True, tag="overwritten", forbid_unknown_fields=True):
+class Overwritten(_Entry, frozen=True, tag="overwritten"):
     """Logs that the store has accepted a second head of the same version, which ends with ``step``."""
 
     version: int
@@ -375,7 +325,7 @@ class Overwritten(_Entry, frozen=True, array_like=True, tag="overwritten", forbi
     step: int
 
 
-class Rebuilt(_Entry, frozen=True, array_like=True, tag="rebuilt", forbid_unknown_fields=True):
+class Rebuilt(_Entry, frozen=True, tag="rebuilt"):
     """Stands for the rounds that a store has lost, before the head that the replicas have put back.
     ``states`` has the step and lineage of the commits and checkpoints in that head, in their order."""
 
@@ -384,36 +334,30 @@ class Rebuilt(_Entry, frozen=True, array_like=True, tag="rebuilt", forbid_unknow
     states: list[tuple[int, str]]
 
 
-class Shard(_Entry, frozen=True, array_like=True, tag="shard", forbid_unknown_fields=True):
+class Shard(OfRank, frozen=True, tag="shard"):
     """A rank writes its shard of checkpoint ``name``."""
 
-    replica: int
-    incarnation: int
-    position: int
     name: str
     step: int
     lineage: str
     state_digest: int
 
 
-class Sealed(_Entry, frozen=True, array_like=True, tag="sealed", forbid_unknown_fields=True):
+class Sealed(OfRank, frozen=True, tag="sealed"):
     """A leader has sealed checkpoint ``name``, all of whose shards are written."""
 
-    replica: int
-    incarnation: int
-    position: int
     name: str
     step: int
     lineage: str
 
 
-class Checkpoint(_Entry, frozen=True, array_like=True, tag="checkpoint", forbid_unknown_fields=True):
+class Checkpoint(_Entry, frozen=True, tag="checkpoint"):
     name: str
     step: int
     lineage: str
 
 
-class Listed(_Entry, frozen=True, array_like=True, tag="listed", forbid_unknown_fields=True):
+class Listed(_Entry, frozen=True, tag="listed"):
     """Logs the ``steps`` of the checkpoints that the job's head now lists. ``by`` is the member that changed
     the list, or None if no replica did."""
 
@@ -421,24 +365,21 @@ class Listed(_Entry, frozen=True, array_like=True, tag="listed", forbid_unknown_
     by: Member | None
 
 
-class Resources(_Entry, frozen=True, array_like=True, tag="resources", forbid_unknown_fields=True):
+class Resources(OfRank, frozen=True, tag="resources"):
     """Logs a rank's resource counters at ``step``. They are multiplied by ``weight``, the number of identical
     ranks that this emulated rank represents."""
 
-    replica: int
-    incarnation: int
-    position: int
     step: int
     weight: int
     counters: dict[str, int]
 
 
-class End(_Entry, frozen=True, array_like=True, tag="end", forbid_unknown_fields=True):
+class End(_Entry, frozen=True, tag="end"):
     states: list[tuple[int, int, int, str, bool]]
     reason: str
 
 
-class Refold(_Entry, frozen=True, array_like=True, tag="refold", forbid_unknown_fields=True):
+class Refold(_Entry, frozen=True, tag="refold"):
     """Logs that the emulator has changed which rank positions it runs. ``states`` has a row for each running
     replica: (replica, incarnation, step, lineage, [(position, digest) of each newly run position])."""
 
@@ -447,30 +388,27 @@ class Refold(_Entry, frozen=True, array_like=True, tag="refold", forbid_unknown_
     states: list[tuple[int, int, int, str, list[tuple[int, int]]]]
 
 
-class Final(_Entry, frozen=True, array_like=True, tag="final", forbid_unknown_fields=True):
+class Final(_Entry, frozen=True, tag="final"):
     """Logs that the newest head ends the job, with this step and lineage as its final state."""
 
     step: int
     lineage: str
 
 
-class GoesOn(_Entry, frozen=True, array_like=True, tag="goes_on", forbid_unknown_fields=True):
+class GoesOn(_Entry, frozen=True, tag="goes_on"):
     """Logs that a finished job was extended to step ``until``."""
 
     until: int
 
 
-class Over(_Entry, frozen=True, array_like=True, tag="over", forbid_unknown_fields=True):
+class Over(OfRank, frozen=True, tag="over"):
     """Logs that a rank has exited normally at the end of the job, with this step and lineage."""
 
-    replica: int
-    incarnation: int
-    position: int
     step: int
     lineage: str
 
 
-class LastFault(_Entry, frozen=True, array_like=True, tag="last_fault", forbid_unknown_fields=True):
+class LastFault(_Entry, frozen=True, tag="last_fault"):
     pass
 
 

@@ -8,7 +8,7 @@ state that differs because of an injected fault is only counted (``corrupt.py``)
 """
 
 from . import fingerprint
-from .entries import Entry
+from .entries import Entry, Member
 from .invariant import Invariant
 from .lives import Life
 from .readable import short
@@ -16,26 +16,6 @@ from .rounds import Book
 from .world import World
 
 PINNED = 8  # recorded checkpoints whose digests are kept
-
-
-class _Shards:
-    """Tracks which shards of the newest checkpoints were written. One writer must have written all."""
-
-    def __init__(self) -> None:
-        self._written: dict[str, dict[tuple[int, int], tuple[set[int], int]]] = {}
-
-    def add(self, e: Entry, width: int) -> None:
-        """Record that one shard was written of a checkpoint that needs ``width`` shards."""
-        writer, name = (e[2], e[3]), e[5]
-        positions, _ = self._written.setdefault(name, {}).setdefault(writer, (set(), width))
-        positions.add(e[4])
-        if len(self._written) > PINNED:
-            del self._written[next(iter(self._written))]
-
-    def missing(self, name: str) -> int | str:
-        """How many shards of checkpoint ``name`` were not written."""
-        known = self._written.get(name)
-        return "all" if known is None else min(width - len(at) for at, width in known.values())
 
 
 class Equality(Invariant):
@@ -50,7 +30,8 @@ class Equality(Invariant):
         if world.config.fidelity == "fingerprint":
             root = [fingerprint.initial(world.config.seed, p) for p in range(self._width)]
         self._pinned: dict[str, list[int | None]] = {world.config.lineage_root: root}
-        self._shards = _Shards()
+        # By checkpoint and writer: the positions whose shards are written, and how many it needs.
+        self._shards: dict[str, dict[Member, tuple[set[int], int]]] = {}
 
     def on_computed(self, e: Entry, life: Life, book: Book | None) -> None:
         table = self._tables.get(e[6])
@@ -85,18 +66,21 @@ class Equality(Invariant):
 
     def on_shard(self, e: Entry, life: Life) -> None:
         self._same(e, e[4], e[7], e[8], life)
-        self._shards.add(e, len(self.world.positions))
+        writers = self._shards.setdefault(e[5], {})
+        writers.setdefault(life.key, (set(), len(self.world.positions)))[0].add(e[4])
+        if len(self._shards) > PINNED:
+            del self._shards[next(iter(self._shards))]
 
     def on_checkpoint(self, e: Entry) -> None:
-        missing = self._shards.missing(e[2])
-        if missing:
+        """One writer must have written all shards."""
+        writers = self._shards.get(e[2], {}).values()
+        if missing := min((width - len(written) for written, width in writers), default="all"):
             self.fail(f"checkpoint {e[2]} lacks {missing} shards", e)
             return
         if e[4] in self._tables:
             self._pinned[e[4]] = self._tables.pop(e[4])
         while len(self._pinned) > PINNED + 1:
-            root = self.world.config.lineage_root
-            del self._pinned[next(name for name in self._pinned if name != root)]
+            del self._pinned[list(self._pinned)[1]]  # the oldest after the root
 
     def _same(
         self,
@@ -113,32 +97,21 @@ class Equality(Invariant):
         if table is None:
             table = self._pinned.get(lineage) or self._table(lineage)
         first, corrupt = table[position], self.world.corrupt
-        known = life is not None and corrupt.has(life.key, position)
-        if first is None:
-            if life is not None and copied and corrupt.may_spread(position):
-                corrupt.doubt(life.key, position)
-            elif life is not None and known:
-                corrupt.defer(life.key, position, lineage, digest)
-            else:
-                table[position] = digest
-                corrupt.compare_deferred(position, lineage, digest)
-            return
-        self.checked += 1
-        if known or (copied and corrupt.may_spread(position)):
-            self._explained(life, position, first == digest, copied)
-        elif first != digest:
-            message = f"two states of lineage {short(lineage)} at position {position}: {first} and {digest}"
-            message += self.world.audit.differing_parts(position, lineage)
-            self.fail(message, e, members=((e[2], e[3]),) if isinstance(e[2], int) else ())
-
-    def _explained(self, life: Life | None, position: int, equal: bool, copied: bool) -> None:
-        corrupt = self.world.corrupt
-        if life is None:
-            corrupt.seen += not equal  # a checkpoint
-        elif not equal:
-            corrupt.differs(life.key, position)
-        elif copied or corrupt.doubts(life.key, position):
-            corrupt.repaired(life.key, position)
+        if life is not None and (
+            (copied and corrupt.may_spread(position)) or corrupt.has(life.key, position)
+        ):
+            self.checked += first is not None
+            corrupt.observe((life.key, position), lineage, digest, first, copied)
+        elif first is None:
+            table[position] = digest
+            corrupt.compare_deferred(position, lineage, digest)
+        else:
+            self.checked += 1
+            if first != digest:
+                message = (
+                    f"two states of lineage {short(lineage)} at position {position}: {first} and {digest}"
+                )
+                self.fail(message + self.world.audit.differing_parts(position, lineage), e)
 
     def _table(self, lineage: str) -> list[int | None]:
         self._tables[lineage] = [None] * self._width

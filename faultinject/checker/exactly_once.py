@@ -40,16 +40,14 @@ class ExactlyOnce(Invariant):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._root = world.config.origin_ledger or [0] * world.config.streams
+        root = world.config.origin_ledger or [0] * world.config.streams
         self._ledgers: dict[str, list[int]] = {}
-        self._pinned: dict[str, list[int]] = {world.config.lineage_root: self._root}
+        self._pinned: dict[str, list[int]] = {world.config.lineage_root: root}
         self.overlap = Overlap()
         self.samples = self.fed_samples = self.counted_steps = 0
         self.is_stream = False
         self._read: dict[str, int] = {}
-        self._probed: dict[
-            str, tuple[str, str]
-        ] = {}  # by sample: its digest, and the rank that read it first
+        self._probed: dict[str, tuple[str, str]] = {}  # by sample: its digest, and its first reader
 
     # -- what devices did --------------------------------------------------------------------
 
@@ -65,7 +63,6 @@ class ExactlyOnce(Invariant):
                 f"({len(differing)} of {len(e[5])} probes differ), so samples are repeated and others are "
                 "left out: give every process the same data in one order, such as a sorted list of files",
                 e,
-                members=((e[2], e[3]),),
             )
 
     def on_samples(self, e: Entry) -> None:
@@ -96,7 +93,7 @@ class ExactlyOnce(Invariant):
         self.counted_steps += 1
         if not math.isclose(summed, fed, rel_tol=1e-6):  # it is a float32
             message = f"step {book.base_step}: replica {e[2]}, rank {e[4]} applied a sum that holds "
-            self._bad(f"{message}{summed:,.0f} samples, where {fed:,} were loaded", e, life)
+            self.fail(f"{message}{summed:,.0f} samples, where {fed:,} were loaded", e)
 
     def on_computed(self, e: Entry, life: Life, book: Book | None) -> None:
         ranges = e[8]
@@ -123,7 +120,7 @@ class ExactlyOnce(Invariant):
         if first is None:
             book.corpus[i] = first = self._tokens(e[8], e[9])
         if first != e[9]:
-            self._bad(f"{life} rank {e[4]} read other tokens for {span(e[8])} than were read before", e, life)
+            self.fail(f"{life} rank {e[4]} read other tokens for {span(e[8])} than were read before", e)
         life.retained_book[e[4]] = book
         life.retained_grads[e[4]] = e[10]
 
@@ -134,9 +131,9 @@ class ExactlyOnce(Invariant):
             life.retained_book[e[4]] = book
         old = life.retained_book[e[4]]
         if old is None or old.base_lineage != book.base_lineage or old.ranges[old.index[life.key]] != e[6]:
-            self._bad(f"{life} rank {e[4]} reuses gradients that it has not computed on this base", e, life)
+            self.fail(f"{life} rank {e[4]} reuses gradients that it has not computed on this base", e)
         elif not same(life.retained_grads[e[4]], e[7]):
-            self._bad(f"{life} rank {e[4]} reuses gradients that have changed since", e, life)
+            self.fail(f"{life} rank {e[4]} reuses gradients that have changed since", e)
         elif book.corpus[i] is None:
             book.corpus[i] = old.corpus[old.index[life.key]]
 
@@ -146,15 +143,15 @@ class ExactlyOnce(Invariant):
         self.checked += 1
         i = book.index.get(life.key)
         if i is None:
-            self._bad(f"{life} rank {e[4]} trains in round {book.round} but is no contributor of it", e, life)
+            self.fail(f"{life} rank {e[4]} trains in round {book.round} but is no contributor of it", e)
             return None
         if ranges != book.ranges[i]:
             planned = span(book.ranges[i])
-            self._bad(f"{life} rank {e[4]} trains {span(ranges)}; its plan says {planned}", e, life)
+            self.fail(f"{life} rank {e[4]} trains {span(ranges)}; its plan says {planned}", e)
             return None
         if book.done is not None:
             if book.done[i][e[4]]:
-                self._bad(f"{life} rank {e[4]} trains round {book.round} twice", e, life)
+                self.fail(f"{life} rank {e[4]} trains round {book.round} twice", e)
             else:
                 book.done[i][e[4]] = 1
                 book.missing[i] -= 1
@@ -180,7 +177,7 @@ class ExactlyOnce(Invariant):
         if head.opens is None:
             return
         self.checked += 1
-        known = self._ledgers.get(head.end[1]) or self._pinned.get(head.end[1])
+        known = self._ledger_of(head.end[1])
         if known is None:
             self._remember(head.end[1], head.opens.base_ledger)  # older than the window: take its word
         elif known != head.opens.base_ledger:
@@ -249,18 +246,15 @@ class ExactlyOnce(Invariant):
                     f"round {book.round} is committed, but {missing} ranks of {r}.{k} have not trained it"
                 )
                 self.fail(message, e, round=book.round, members=((r, k),))
-        cursors = list(self._ledgers.get(book.base_lineage) or self._pinned.get(book.base_lineage, []))
-        if not cursors:
-            cursors = list(book.base_ledger)
+        cursors = list(self._ledger_of(book.base_lineage) or book.base_ledger)
         for stream, start, count in book.in_order():
             self.checked += 1
-            if (
-                not 0 <= stream < len(cursors)
-                or count < 1
-                or book.next_sample(stream, cursors[stream]) != start
-            ):
-                self._off(e, book, stream, start, count, cursors)
-            else:
+            exists = 0 <= stream < len(cursors)
+            if not exists or count < 1 or book.next_sample(stream, cursors[stream]) != start:
+                at = cursors[stream] if exists else "no such stream"
+                what = f"round {book.round} trains {span([[stream, start, count]])}; trained so far: {at}"
+                self.fail(what, e, round=book.round, members=tuple(book.contributors))
+            if exists:
                 cursors[stream] = start + count
         self._remember(head.end[1], cursors)
 
@@ -268,12 +262,8 @@ class ExactlyOnce(Invariant):
         excuses = self.world.lost.excuses
         return sum(excuses(book.contributors[i], position, book.round) for position in self.world.positions)
 
-    def _off(self, e: Entry, book: Book, stream: int, start: int, count: int, cursors: list[int]) -> None:
-        at = cursors[stream] if 0 <= stream < len(cursors) else "no such stream"
-        what = f"round {book.round} trains {span([[stream, start, count]])}; trained so far: {at}"
-        self.fail(what, e, round=book.round, members=tuple(book.contributors))
-        if 0 <= stream < len(cursors):
-            cursors[stream] = start + count
+    def _ledger_of(self, lineage: str) -> list[int] | None:
+        return self._ledgers.get(lineage) or self._pinned.get(lineage)
 
     def _remember(self, lineage: str, cursors: list[int]) -> None:
         self._ledgers[lineage] = cursors
@@ -284,9 +274,4 @@ class ExactlyOnce(Invariant):
         if (cursors := self._ledgers.get(e[4])) is not None:
             self._pinned[e[4]] = cursors
             if len(self._pinned) > PINNED:
-                del self._pinned[
-                    next(name for name in self._pinned if name != self.world.config.lineage_root)
-                ]
-
-    def _bad(self, message: str, e: Entry, life: Life) -> None:
-        self.fail(message, e, round=e[5], members=(life.key,))
+                del self._pinned[list(self._pinned)[1]]  # the oldest after the root

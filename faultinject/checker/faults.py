@@ -7,8 +7,7 @@ the life that it hit, and a loss of the store's content ends when the store begi
 instantaneous.
 """
 
-import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 SURROUNDINGS = (
@@ -43,8 +42,7 @@ def touched(fault: dict[str, Any]) -> frozenset[int]:
     The fields of ``fault`` are tried in this order, and the first that gives an answer decides:
     - ``kind``, if that kind of fault hits the store or nobody.
     - ``groups`` of a partition. The group with the store, or else the largest group, is unaffected.
-    - ``rank``, ``host``, ``rack``, ``replica`` and ``replicas``.
-    - ``target``, which may be "store", 3, [3, position], [[3, 0], [4, 0]], {"replica": 3} or "3/12".
+    - ``rank``, ``host``, ``rack`` or ``replica``.
     """
     kind = str(fault.get("kind", ""))
     if kind in NOBODY:
@@ -53,42 +51,15 @@ def touched(fault: dict[str, Any]) -> frozenset[int]:
         return frozenset((STORE,))
     if fault.get("groups"):
         return _cut_off(fault["groups"])
-    return frozenset(_fields(fault)) or frozenset(_replicas(fault.get("target"))) or frozenset((EVERYONE,))
+    targets = (fault.get(key) for key in ("rank", "host", "rack", "replica"))
+    replicas = (target[0] if isinstance(target, list) and target else target for target in targets)
+    return frozenset(each for each in replicas if isinstance(each, int)) or frozenset((EVERYONE,))
 
 
 def _cut_off(groups: Iterable[Iterable[Any]]) -> frozenset[int]:
     ranked = sorted((set(group) for group in groups), key=lambda group: ("store" in group, len(group)))
     lost = {party for group in ranked[:-1] for party in group}
     return frozenset(STORE if party == "store" else int(party) for party in lost)
-
-
-def _fields(fault: dict[str, Any]) -> Iterator[int]:
-    for key in ("rank", "host", "rack", "replica"):
-        yield from _replicas(fault.get(key))
-    for replica in fault.get("replicas") or ():
-        yield from _replicas(replica)
-
-
-def _replicas(target: Any) -> Iterator[int]:
-    if isinstance(target, int):
-        yield target
-    elif isinstance(target, str):
-        yield from _named(target)
-    elif isinstance(target, dict):
-        yield from _fields(target)
-    elif isinstance(target, list) and target:
-        address = all(isinstance(part, int) for part in target)  # (replica,) or (replica, position)
-        for part in target[:1] if address else target:
-            yield from _replicas(part)
-
-
-def _named(target: str) -> Iterator[int]:
-    if "store" in target or "consensus" in target:
-        yield STORE
-        return
-    for part in target.split("-"):
-        if match := re.fullmatch(r"(?:replica|rank)?[ :]?(\d+)(?:[/.:]\d+)?", part.strip()):
-            yield int(match.group(1))
 
 
 class Faults:

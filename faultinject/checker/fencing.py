@@ -7,12 +7,9 @@ then exits, is not restarted, and logs nothing more. A round that was planned be
 may still commit with the old life's gradients in its sum, because they belong to that plan.
 """
 
-from collections.abc import Iterator
-
 from .entries import Entry, Member
 from .invariant import Invariant
 from .readable import member
-from .rounds import Book
 from .world import HeadView, World
 
 
@@ -28,7 +25,7 @@ class Fencing(Invariant):
         self.checked += 1
         if incarnation <= self._latest[replica]:
             message = f"{replica}.{incarnation} is registered after {replica}.{self._latest[replica]}"
-            self.fail(message, e, members=((replica, incarnation),))
+            self.fail(message, e)
         self._latest[replica] = max(incarnation, self._latest[replica])
 
     def on_head(self, e: Entry, head: HeadView) -> None:
@@ -44,46 +41,31 @@ class Fencing(Invariant):
             self.fail(
                 f"{who} commits round {head.done.round} but is no contributor of it", e, round=head.round
             )
-        if head.opens is not None:
-            self._planned(e, head, head.opens)
-
-    def _planned(self, e: Entry, head: HeadView, book: Book) -> None:
-        for who, role in self._named(book):
-            self.checked += 1
-            if who[1] != self._latest[who[0]]:
-                message = f"round {head.round} is planned with {role} {member(who)}, though"
-                message = f"{message} {self._successor(who)} is registered"
-                self.fail(message, e, round=head.round, members=(who,))
-
-    def _named(self, book: Book) -> Iterator[tuple[Member, str]]:
-        for contributor in book.contributors:
-            yield contributor, "contributor"
-        for catcher in book.catchers:
-            yield (catcher[0], catcher[1]), "catcher"
-
-    def _stale(self, who: Member) -> bool:
-        return who[1] < self._latest[who[0]]
+        if (book := head.opens) is None:
+            return
+        catchers = [(catcher[0], catcher[1]) for catcher in book.catchers]
+        for role, named in (("contributor", book.contributors), ("catcher", catchers)):
+            for who in named:
+                self.checked += 1
+                if who[1] != self._latest[who[0]]:
+                    message = f"round {head.round} is planned with {role} {member(who)}, though"
+                    message = f"{message} {self._successor(who)} is registered"
+                    self.fail(message, e, round=head.round, members=(who,))
 
     def _successor(self, who: Member) -> str:
         return f"{who[0]}.{self._latest[who[0]]}"
 
     def on_fenced(self, e: Entry) -> None:
         self.checked += 1
-        if not self._stale((e[2], e[3])):
-            self.fail(
-                f"a write of {e[2]}.{e[3]} is refused, though it is current", e, members=((e[2], e[3]),)
-            )
+        if e[3] >= self._latest[e[2]]:
+            self.fail(f"a write of {e[2]}.{e[3]} is refused, though it is current", e)
 
     def on_exit(self, e: Entry) -> None:
         life = self.world.gone.get((e[2], e[3]))
         if life is not None and life.fenced is not None:
             self.checked += 1
             if e[5] and life.crashed is None:
-                self.fail(f"{life} was fenced, yet is to start again", e, members=(life.key,))
-
-    def ghost(self, e: Entry) -> None:
-        """Report a violation for a log entry from a life that has already exited."""
-        self.fail(f"{e[2]}.{e[3]} acts after it has exited", e, members=((e[2], e[3]),))
+                self.fail(f"{life} was fenced, yet is to start again", e)
 
     def on_end(self, e: Entry) -> None:
         for life in self.world.lives.values():

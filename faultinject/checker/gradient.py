@@ -122,7 +122,7 @@ class Gradient(Invariant):
                 self.corruptions_seen += 1
             else:
                 message = f"{e[2]}.{e[3]} rank {e[4]}: the gradients are not those of its state and samples"
-                self.fail(message, e, round=e[5], members=((e[2], e[3]),))
+                self.fail(message, e)
 
     def finish(self) -> None:
         self._recompute()
@@ -154,9 +154,9 @@ class Gradient(Invariant):
         self.checked += 1
         if e[11] != book.divisor or e[12] != book.lr_factor:
             message = f"{life} rank {e[4]} applies divisor {e[11]}, lr x {e[12]}; the plan says "
-            self._bad(f"{message}{book.divisor}, lr x {book.lr_factor}", e, life)
+            self.fail(f"{message}{book.divisor}, lr x {book.lr_factor}", e)
         if e[6] != (life.key in book.index):
-            self._bad(f"{life} rank {e[4]} misstates whether it contributes to round {e[5]}", e, life)
+            self.fail(f"{life} rank {e[4]} misstates whether it contributes to round {e[5]}", e)
         after, sums = book.after, book.sums
         if after is None or sums is None:
             return
@@ -168,15 +168,15 @@ class Gradient(Invariant):
         elif known != e[15] or not same(sums[e[4]], e[9]) or not same(e[10], book.scalars):
             where = self._difference(e, [sums[e[4]]], _equal) or self.world.audit.differing_parts(e[4], e[14])
             message = f"{life} rank {e[4]} applies another update than its peers in round {e[5]}{where}"
-            self._bad(message, e, life)
+            self.fail(message, e)
 
     def _on_its_own(self, e: Entry, life: Life, sums: Any) -> None:
         """Check the update of a rank whose state is corrupt. It must apply the same summed gradients as its
         peers, and its new state must follow from its own old state."""
         if sums is not None and not same(sums, e[9]):
-            self._bad(f"{life} rank {e[4]} applies another sum than its peers in round {e[5]}", e, life)
+            self.fail(f"{life} rank {e[4]} applies another sum than its peers in round {e[5]}", e)
         if self._exact and e[15] != fingerprint.after(e[8], e[9], e[11], e[12], e[10]):
-            self._bad(f"{life} rank {e[4]}: the new state does not follow from the update", e, life)
+            self.fail(f"{life} rank {e[4]}: the new state does not follow from the update", e)
 
     def _first(self, e: Entry, life: Life, book: Book) -> None:
         """Check the first update of a round at a position by recomputing it. Later ones must equal it."""
@@ -187,22 +187,18 @@ class Gradient(Invariant):
             missing -= sum(self.world.lost.excuses(each, position, e[5]) for each in book.contributors)
             if missing:
                 message = f"round {e[5]} at position {position}: {missing} of {len(book.contributors)} "
-                self._bad(f"{message}contributors are not in the sum", e, life)
-        elif not (self._exact_sum(e, book) if self._exact else self._close_sum(e, book)):
+                self.fail(f"{message}contributors are not in the sum", e)
+        elif not self._is_sum(e, book):
             where = "" if self._exact else self._difference(e, self._summands(e, book), _close)
-            self._bad(f"round {e[5]} at position {position}: not the sum of its contributors{where}", e, life)
+            self.fail(f"round {e[5]} at position {position}: not the sum of its contributors{where}", e)
         if book.scalars is None:
             book.scalars = self._scalars(e, book)
         if not same(e[10], book.scalars):
-            self._bad(f"{life} rank {position} applies scalars {e[10]}, not {book.scalars}", e, life)
+            self.fail(f"{life} rank {position} applies scalars {e[10]}, not {book.scalars}", e)
         if self._exact and e[15] != fingerprint.after(e[8], e[9], e[11], e[12], e[10]):
-            self._bad(f"{life} rank {position}: the new state does not follow from the update", e, life)
+            self.fail(f"{life} rank {position}: the new state does not follow from the update", e)
         book.sums[position] = e[9]
         book.after[position] = e[15]
-
-    def _exact_sum(self, e: Entry, book: Book) -> bool:
-        assert book.sums is not None
-        return bool([total & fingerprint.MASK for total in book.sums[e[4]]] == e[9])
 
     def _summands(self, e: Entry, book: Book) -> list[Any]:
         assert book.sums is not None
@@ -223,7 +219,10 @@ class Gradient(Invariant):
     def _is_rounded(self, bucket: list[float]) -> bool:
         return self._rounds and len(bucket) > EXACT_ELEMENTS
 
-    def _close_sum(self, e: Entry, book: Book) -> bool:
+    def _is_sum(self, e: Entry, book: Book) -> bool:
+        assert book.sums is not None
+        if self._exact:
+            return bool([total & fingerprint.MASK for total in book.sums[e[4]]] == e[9])
         parts = self._summands(e, book)
         return len(e[9]) == len(parts[0]) and all(
             len(got) == len(terms[0]) and _are_close(got, terms, self._is_rounded(got))
@@ -241,9 +240,6 @@ class Gradient(Invariant):
         if not self._exact or not e[10] or lacks_sums or any(row is None for row in book.sums):
             return list(e[10])
         return [fingerprint.scalar(row[-1] & fingerprint.MASK for row in book.sums)]
-
-    def _bad(self, message: str, e: Entry, life: Life) -> None:
-        self.fail(message, e, round=e[5], members=(life.key,))
 
 
 def _equal(got: float, terms: list[float], is_rounded: bool) -> bool:

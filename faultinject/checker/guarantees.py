@@ -1,8 +1,7 @@
 """Sums the invariants up as the three guarantees that reports lead with, and says what each rests on."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Final, TypedDict
 
 from .lost import Span, rounds_text
@@ -62,37 +61,24 @@ class Evidence:
 
 def guarantees(counts: Counts, seen: Evidence, is_whole: bool = True) -> dict[str, Guarantee]:
     """Return the three guarantees by name. ``is_whole`` is False if the log is known to lack entries."""
-
-    def judged(
-        invariants: tuple[str, ...], exercised: int, evidence: Callable[[bool], str], held: str = HELD
-    ) -> Guarantee:
-        """``evidence`` says what was examined. It is told whether it may claim that all of that was right."""
+    found = {}
+    for name, exercised, held, evidence in (
+        ("2PC consistency", seen.commits, HELD, _steps),
+        ("catch-up convergence", seen.recoveries, _HELD_SO_FAR if seen.unreturned else HELD, _recoveries),
+        ("exactly-once data", seen.samples, HELD, _samples),
+    ):
         verdict = held if is_whole else GAPS
-        if any(counts.get(name, {}).get("violated") for name in invariants):
+        if any(counts.get(each, {}).get("violated") for each in INVARIANTS[name]):
             verdict = VIOLATED
         elif not exercised:
             verdict = NOT_EXERCISED
-        checked_on = evidence(verdict == held)
+        checked_on = evidence(counts, seen, has_held=verdict == held)
         if verdict == VIOLATED and exercised:  # or the counts would read as those of the violations
             checked_on = f"in a run of {checked_on}"
         if seen.unjudged_rounds:
             checked_on += f"; {rounds_text(seen.unjudged_rounds)} not judged"
-        return Guarantee(verdict=verdict, checked_on=checked_on)
-
-    return {
-        "2PC consistency": judged(
-            INVARIANTS["2PC consistency"],
-            seen.commits,
-            partial(_steps, seen),
-        ),
-        "catch-up convergence": judged(
-            INVARIANTS["catch-up convergence"],
-            seen.recoveries,
-            partial(_recoveries, counts, seen),
-            _HELD_SO_FAR if seen.unreturned else HELD,
-        ),
-        "exactly-once data": judged(INVARIANTS["exactly-once data"], seen.samples, partial(_samples, seen)),
-    }
+        found[name] = Guarantee(verdict=verdict, checked_on=checked_on)
+    return found
 
 
 def plural(count: int, one: str, many: str = "") -> str:
@@ -100,7 +86,7 @@ def plural(count: int, one: str, many: str = "") -> str:
     return f"{count:,} {one if count == 1 else many or f'{one}s'}"
 
 
-def _steps(seen: Evidence, has_held: bool) -> str:
+def _steps(counts: Counts, seen: Evidence, has_held: bool) -> str:
     text = f"{plural(seen.commits, 'step')}{', each all-or-nothing' * has_held}"
     text += f" on {plural(seen.ranks_run, 'rank')}"
     if seen.ranks_run < seen.ranks:
@@ -152,7 +138,7 @@ def _recoveries(counts: Counts, seen: Evidence, has_held: bool) -> str:
     return "; ".join(clauses) or "no replica had to catch up"
 
 
-def _samples(seen: Evidence, has_held: bool) -> str:
+def _samples(counts: Counts, seen: Evidence, has_held: bool) -> str:
     is_fed = seen.fed_samples == seen.samples and not (seen.lacks_loaders or seen.is_stream)
     text = f"{seen.samples:,} {'positions in a stream' if seen.is_stream else 'samples'}"
     text += f", each {'trained' if is_fed else 'assigned'} once" if has_held else ""

@@ -1,9 +1,9 @@
 """The base class of the invariants' checks, which counts checks and keeps the first violations."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import ClassVar
 
-from .entries import Entry, Member
+from .entries import TYPES, WORK, Entry, Member, OfLife
 from .readable import describe
 from .world import World
 
@@ -19,7 +19,7 @@ class Violation:
     t: float
     round: int | None = None
     members: tuple[Member, ...] = ()
-    entries: tuple[str, ...] = field(default=())
+    entries: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         shown = "".join(f"\n    {entry}" for entry in self.entries)
@@ -44,14 +44,22 @@ class Invariant:
         self.violations: list[Violation] = []
 
     def fail(
-        self, message: str, *entries: Entry, round: int | None = None, members: tuple[Member, ...] = ()
+        self,
+        message: str,
+        e: Entry | None = None,
+        round: int | None = None,
+        members: tuple[Member, ...] | None = None,
     ) -> None:
-        """Count a violation, and keep it if it is one of the first."""
+        """Count a violation, and keep it if it is one of the first. By default it concerns the life and the
+        round that the entry ``e`` is about."""
         self.violated += 1
-        if len(self.violations) < KEPT:
-            shown = tuple(describe(entry) for entry in entries)
-            t = float(entries[0][1]) if entries else self.world.now
-            self.violations.append(Violation(self.name, message, t, round, members, shown))
+        if len(self.violations) >= KEPT:
+            return
+        if e is not None and issubclass(TYPES[e[0]], OfLife):
+            members = ((e[2], e[3]),) if members is None else members
+            round = e[5] if e[0] in WORK else round
+        t, shown = (self.world.now, ()) if e is None else (float(e[1]), (describe(e),))
+        self.violations.append(Violation(self.name, message, t, round, members or (), shown))
 
     def finish(self) -> None:
         """Make the checks that need the whole log. This is called once, after the last entry."""

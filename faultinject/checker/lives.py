@@ -29,12 +29,6 @@ class Life:
                (only its base, if the store has lost that round)
     """
 
-    __slots__ = (
-        "at_top", "base", "base_round", "crashed", "decided", "exited", "fenced", "index", "key",
-        "offset", "positions", "retained_book", "retained_grads", "since", "strays", "walk", "width",
-        "fed", "retained_fed", "retained_base",
-    )  # fmt: skip
-
     def __init__(self, key: Member, ranks: int, positions: Sequence[int], since: float) -> None:
         self.key = key
         self.positions, self.width = positions, len(positions)
@@ -53,7 +47,6 @@ class Life:
         self.retained_fed: dict[int, RankSamples] = {}
         self.retained_base: dict[int, str] = {}
         self.crashed: float | None = None
-        self.exited: float | None = None
         self.fenced: float | None = None
 
     def state_of(self, position: int) -> State | None:

@@ -1,8 +1,9 @@
 """Extracts from a log the few lines that a person needs to understand a violation."""
 
 from collections.abc import Iterable
+from itertools import groupby, takewhile
 
-from .entries import Entry
+from .entries import WORK, Entry
 from .invariant import Violation
 from .readable import describe
 
@@ -11,7 +12,7 @@ SECONDS_BEFORE = 60.0
 LINES = 40
 LIFE = ("start", "register", "crash", "hangs", "exit", "fenced", "shrunk", "grows")
 JOB = ("fault", "heal", "checkpoint")
-WORK = ("computed", "reused", "applied", "dropped")
+OF_RANKS = (*WORK, "installed")
 
 
 def narrate(entries: Iterable[Entry], violation: Violation, lines: int = LINES) -> list[str]:
@@ -20,18 +21,12 @@ def narrate(entries: Iterable[Entry], violation: Violation, lines: int = LINES) 
     They show the heads of nearby rounds, the lives of the members involved, and earlier faults. Equal actions
     of many ranks become one line with a count. ``entries`` is read once and may be a LogReader.
     """
+    earlier = takewhile(lambda entry: entry[1] <= violation.t, entries)
+    shown = (e for e in earlier if (_of_interest if e[0] in OF_RANKS else _tells)(e, violation))
     story: list[str] = []
-    crowd = _Crowd()
-    for entry in entries:
-        if entry[1] > violation.t:
-            break
-        if entry[0] in WORK or entry[0] == "installed":
-            if _of_interest(entry, violation):
-                story.extend(crowd.add(entry))
-        elif _tells(entry, violation):
-            story.extend(crowd.leave())
-            story.append(describe(entry))
-    story.extend(crowd.leave())
+    for action, alike in groupby(shown, lambda e: e[0] in OF_RANKS and (e[0], e[2], e[3], e[5])):
+        group = list(alike)
+        story += [_summed_up(group)] if action else map(describe, group)
     kept = story if len(story) <= lines - 2 else ["...", *story[3 - lines :]]
     return [*kept, f"=> {violation.invariant}: {violation.message}"]
 
@@ -57,28 +52,10 @@ def _tells(entry: Entry, violation: Violation) -> bool:
     return kind in JOB
 
 
-class _Crowd:
-    """Merges consecutive entries in which ranks of one life do the same thing into one line."""
-
-    def __init__(self) -> None:
-        self._key: tuple[object, ...] = ()
-        self._ranks: list[int] = []
-        self._t = 0.0
-
-    def add(self, entry: Entry) -> list[str]:
-        key = (entry[0], entry[2], entry[3], entry[5])
-        lines = self.leave() if key != self._key else []
-        if not self._ranks:
-            self._key, self._t = key, entry[1]
-        self._ranks.append(entry[4])
-        return lines
-
-    def leave(self) -> list[str]:
-        if not self._ranks:
-            return []
-        kind, replica, incarnation, round = self._key
-        n = len(self._ranks)
-        who = f"rank {self._ranks[0]}" if n == 1 else f"{n} ranks, {min(self._ranks)} to {max(self._ranks)},"
-        what = f"install step {round}" if kind == "installed" else f"{kind} round {round}"
-        self._ranks = []
-        return [f"t={self._t:.6f} {replica}.{incarnation}: {who} {what}"]
+def _summed_up(alike: list[Entry]) -> str:
+    """Return one line for entries in which ranks of one life do the same thing."""
+    kind, t, replica, incarnation, _, round, *_ = alike[0]
+    ranks = [entry[4] for entry in alike]
+    who = f"{len(ranks)} ranks, {min(ranks)} to {max(ranks)}," if ranks[1:] else f"rank {ranks[0]}"
+    what = f"install step {round}" if kind == "installed" else f"{kind} round {round}"
+    return f"t={t:.6f} {replica}.{incarnation}: {who} {what}"

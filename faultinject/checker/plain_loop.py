@@ -96,22 +96,22 @@ class PlainLoop:
             return
         step = f"step {e[13] - 1}"
         if found := book and self._wrong_gradient(e[4], book):
-            self._fail(found._replace(text=f"{step}: {found.text}"), e, life)
+            self._fail(found._replace(text=f"{step}: {found.text}"), e)
             return
         who = f"{step}: replica {e[2]}, rank {e[4]}"
         found = book and self._wrong_sum(e, book)
         if not e[6]:
             text = f"was given a sum that {found.text}" if found else "has replayed the update wrongly"
-            self._fail(Difference("equality", f"{who} {text} while it caught up"), e, life)
+            self._fail(Difference("equality", f"{who} {text} while it caught up"), e)
         elif found:
-            self._fail(found._replace(text=f"{who} applied a sum that {found.text}"), e, life)
+            self._fail(found._replace(text=f"{who} applied a sum that {found.text}"), e)
         else:
-            self._fail(Difference("gradient", f"{who} has other weights than a plain loop"), e, life)
+            self._fail(Difference("gradient", f"{who} has other weights than a plain loop"), e)
 
     def on_installed(self, e: Entry, life: Life) -> None:
         if life.key in self._lives and self._differs(e[4], e[6], e[7]):
             text = f"step {e[5]}: replica {e[2]}, rank {e[4]} has recovered other weights than a plain loop's"
-            self._fail(Difference("equality", text), e, life)
+            self._fail(Difference("equality", text), e)
 
     def _differs(self, position: int, lineage: str, digest: int) -> bool:
         if position in self._ignored or (state := self._state(lineage)) is None:
@@ -138,10 +138,9 @@ class PlainLoop:
         base = self._state(book.base_lineage)
         return None if base is None or not e[9] else _difference(e[9][0], base[e[4]], book.in_order())
 
-    def _fail(self, found: Difference, e: Entry, life: Life) -> None:
+    def _fail(self, found: Difference, e: Entry) -> None:
         self._ignored.add(e[4])
-        round = e[5] if e[0] == "applied" else None
-        self._invariants[found.invariant].fail(found.text, e, round=round, members=(life.key,))
+        self._invariants[found.invariant].fail(found.text, e)
 
 
 def _difference(logged: list[float], weights: Weights, ranges: Sequence[Sequence[int]]) -> Difference | None:

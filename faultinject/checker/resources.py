@@ -12,6 +12,7 @@ period, since normal use varies and a leak stays.
 """
 
 import math
+from collections import Counter
 
 from .entries import Entry, Member
 from .invariant import Invariant
@@ -20,23 +21,6 @@ from .world import HeadView, World
 SETTLED = 3  # commits in a row with everybody on board, before a moment is quiet
 SAMPLES = 2  # samples of a replica that make an epoch worth judging
 GROWTH = 4  # epochs in a row in which a counter has grown
-
-
-class _Sum:
-    """Sums the resource counters that the ranks of one replica have reported for one step."""
-
-    __slots__ = ("counters", "step", "weight")
-
-    def __init__(self, step: int) -> None:
-        self.step, self.weight = step, 0
-        self.counters: dict[str, int] = {}
-
-    def add(self, e: Entry) -> int:
-        """Add one rank's counters, and return how many ranks the sum now stands for."""
-        for name, value in e[7].items():
-            self.counters[name] = self.counters.get(name, 0) + value
-        self.weight += int(e[6])
-        return self.weight
 
 
 class Resources(Invariant):
@@ -51,7 +35,7 @@ class Resources(Invariant):
         self._samples: dict[Member, int] = {}
         self._trail: dict[Member, dict[str, list[int]]] = {}
         self._last: Entry | None = None
-        self._sums: dict[Member, _Sum] = {}
+        self._sums: dict[Member, tuple[int, int, Counter[str]]] = {}  # a step, its ranks so far, their sum
         self._longest = [0, 0]  # commits in the two longest epochs, in rising order
         self._every = 0  # steps between samples; 0: there were none
 
@@ -74,13 +58,14 @@ class Resources(Invariant):
         """Add up a replica's counters for one step. Once all ranks have reported, the sum is one sample."""
         who, step = (e[2], e[3]), e[5]
         self._every = math.gcd(self._every, step)
-        total = self._sums.get(who)
-        if total is None or total.step != step:
-            total = self._sums[who] = _Sum(step)
-        if total.add(e) == self.world.config.ranks_per_replica:
-            del self._sums[who]
-            if self._full >= SETTLED:
-                self._sample(e, who, total.counters)
+        last, ranks, counters = self._sums.pop(who, (step, 0, Counter()))
+        if last != step:
+            ranks, counters = 0, Counter()
+        counters.update(e[7])
+        if ranks + e[6] != self.world.config.ranks_per_replica:
+            self._sums[who] = step, ranks + e[6], counters
+        elif self._full >= SETTLED:
+            self._sample(e, who, counters)
 
     def _sample(self, e: Entry, who: Member, counters: dict[str, int]) -> None:
         self._last = e
@@ -91,14 +76,6 @@ class Resources(Invariant):
             self._most[name] = max(value, self._most.get(name, value))
 
     def on_fault(self, e: Entry) -> None:
-        self._close()
-
-    on_heal = on_crash = on_start = on_exit = on_fault
-
-    def on_end(self, e: Entry) -> None:
-        self._close()
-
-    def _close(self) -> None:
         """End a fault-free period. The first one sets the baseline, and later ones are checked against it."""
         self._longest = sorted([*self._longest, self._full])[1:]
         judged = [who for who, n in self._samples.items() if n >= SAMPLES]
@@ -113,6 +90,8 @@ class Resources(Invariant):
         self._least, self._most, self._samples = {}, {}, {}
         for who in [who for who in self._sums if who not in self.world.lives]:
             del self._sums[who]
+
+    on_heal = on_crash = on_start = on_exit = on_end = on_fault
 
     def _judge(self, who: Member) -> None:
         assert self._baseline is not None and self._last is not None

@@ -6,6 +6,8 @@ from typing import Any
 from .entries import Member
 from .fed import RankSamples
 
+KEPT = 1024  # rounds
+
 
 class Book:
     """Holds what the checker knows about one round: its plan, who has computed it, and its sums.
@@ -21,12 +23,6 @@ class Book:
     counts:   for each position how many contributors are in that sum
     after:    for each position the verified digest of the state after the round
     """
-
-    __slots__ = (
-        "after", "base_ledger", "base_lineage", "base_step", "by", "catchers", "contributors", "corpus",
-        "counts", "divisor", "done", "index", "kind", "lineage_after", "lr_factor", "missing", "opened",
-        "outcome", "ranges", "round", "scalars", "skips", "step_after", "sums", "fed", "tally",
-    )  # fmt: skip
 
     def __init__(self, round: int, t: float, plan: dict[str, Any], ranks: int, run: int) -> None:
         """Start tracking a round with this ``plan``. A replica has ``ranks`` ranks, and ``run`` says how many
@@ -47,19 +43,16 @@ class Book:
         self.outcome: str | None = None
         self.step_after = -1
         self.lineage_after = ""
-        self.by: Member | None = None
         self.scalars: list[float] | None = None
         self.tally: tuple[int, int, int] | None = None
-        self._open_tables(len(self.contributors), ranks, run)
-
-    def _open_tables(self, n: int, width: int, run: int) -> None:
-        self.done: list[bytearray] | None = [bytearray(width) for _ in range(n)]
+        n = len(self.contributors)
+        self.done: list[bytearray] | None = [bytearray(ranks) for _ in range(n)]
         self.missing = [run] * n
         self.fed: dict[Member, dict[int, RankSamples]] = {}
         self.corpus: list[int | None] = [None] * n
-        self.sums: list[Any] | None = [None] * width if n else None
-        self.counts = [0] * width if n else []
-        self.after: list[int | None] | None = [None] * width if n else None
+        self.sums: list[Any] | None = [None] * ranks if n else None
+        self.counts = [0] * ranks if n else []
+        self.after: list[int | None] | None = [None] * ranks if n else None
 
     def next_sample(self, stream: int, cursor: int) -> int:
         """Return the first sample of ``stream`` from ``cursor`` on that is not to be skipped."""
@@ -75,11 +68,6 @@ class Book:
         """
         if self.done is not None:
             self.missing = [sum(not done[position] for position in positions) for done in self.done]
-
-    def free_done(self) -> None:
-        """Free the table of which ranks have computed the round, which a decided round no longer needs."""
-        self.done = None
-        self.fed = {}
 
     def free_sums(self) -> None:
         """Free the gradient sums of a round that was not committed, or is too old to be checked again."""
@@ -106,25 +94,24 @@ class Book:
 
 
 class Books:
-    """Keeps the checker's data on the last ``light`` rounds, and the gradient sums of the last ``heavy``
+    """Keeps the checker's data on the last ``KEPT`` rounds, and the gradient sums of the last ``heavy``
     commits. Older data is dropped, so that memory does not grow with the number of rounds."""
 
     def __init__(self, width: int) -> None:
         self.heavy = max(8, min(1024, 131_072 // width))
-        self.light = 1024
         self._books: dict[int, Book] = {}
         self._heavy: list[Book] = []
         self.oldest = 0
 
     def add(self, book: Book) -> None:
         self._books[book.round] = book
-        if len(self._books) > self.light:
+        if len(self._books) > KEPT:
             del self._books[next(iter(self._books))]
             self.oldest = next(iter(self._books))
 
     def decided(self, book: Book) -> None:
         """Free the per-rank data of a round that has ended. A committed round's gradient sums stay longer."""
-        book.free_done()
+        book.done, book.fed = None, {}
         if book.outcome != "committed":
             book.free_sums()
             return

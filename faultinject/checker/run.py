@@ -14,7 +14,7 @@ from .blast_radius import BlastRadius
 from .constant_batch import ConstantBatch
 from .convergence import Convergence
 from .durability import Durability
-from .entries import ARITY, TYPES, BadEntry, Entry, Meta, typed
+from .entries import ARITY, TYPES, WORK, BadEntry, Entry, Meta, typed
 from .equality import Equality
 from .exactly_once import ExactlyOnce
 from .fencing import Fencing
@@ -37,16 +37,8 @@ ALL: tuple[type[Invariant], ...] = (
     Agreement, Atomicity, SingleLineage, Equality, ExactlyOnce, Gradient,
     Convergence, Progress, Fencing, BlastRadius, Durability, Resources,
 )  # fmt: skip
-WORK = ("computed", "reused", "applied", "dropped")  # entries of one rank about one round
-STATE = (
-    "installed",
-    "initial",
-    "shard",
-    "over",
-    "fed",
-    "tally",
-    "placeholder",
-)  # of one rank about its state
+# The entries of one rank about its state.
+STATE = ("installed", "initial", "shard", "over", "fed", "tally", "placeholder")
 
 
 @dataclass
@@ -118,8 +110,8 @@ class Checker:
         if meta.config.on_unreadable == "wait":
             self.invariants.append(GoingBack(self.world))
         self.entries = 1
-        self._plain_loop = PlainLoop(self.world, {each.name: each for each in self.invariants})
-        self._fencing = next(v for v in self.invariants if isinstance(v, Fencing))
+        self._by_name: dict[str, Any] = {each.name: each for each in self.invariants}
+        self._plain_loop = PlainLoop(self.world, self._by_name)
         self._table = {kind: (ARITY[kind], self._route(kind)) for kind in TYPES}
 
     def _route(self, kind: str) -> Callable[[Entry], None]:
@@ -132,7 +124,7 @@ class Checker:
             return self._state(handlers)
         if kind == "head":
             return self._head(handlers)
-        keeper = getattr(self.world, f"on_{kind}", None)
+        keeper = getattr(self.world, f"on_{kind}", None) or getattr(self.world.audit, f"on_{kind}", None)
         return self._plain(([keeper] if keeper else []) + handlers)
 
     def _work(self, handlers: list[Callable[[Entry, Life, Any], None]]) -> Callable[[Entry], None]:
@@ -167,7 +159,7 @@ class Checker:
         self.world.now = entry[1]
         life = self.world.life(entry[2], entry[3])
         if life is None and not self.world.lacks_heads:  # only heads order the entries of several hosts
-            self._fencing.ghost(entry)
+            self._by_name[Fencing.name].fail(f"{entry[2]}.{entry[3]} acts after it has exited", entry)
         return life
 
     def _head(self, handlers: list[Callable[[Entry, HeadView], None]]) -> Callable[[Entry], None]:
@@ -205,24 +197,15 @@ class Checker:
 
     def _in_range(self, entry: Entry) -> None:
         """Raise BadEntry if ``entry`` names a replica or position that does not exist in the job."""
-        config = self.world.config
+        config, fields = self.world.config, typed(entry)
+        limits = {"replica": config.replicas, "position": config.ranks_per_replica}
+        named = [(what, getattr(fields, what)) for what in limits if hasattr(fields, what)]
         if entry[0] == "head":
-            return self._members_in_range(entry)
-        limits = ((2, "replica", config.replicas), (4, "position", config.ranks_per_replica))
-        for place, what, limit in limits:
-            named = TYPES[entry[0]].__struct_fields__[place - 1 : place]
-            if named == (what,) and not 0 <= entry[place] < limit:
-                raise BadEntry(f"entry {self.entries}: {what} {entry[place]} is not below {limit}") from None
-
-    def _members_in_range(self, entry: Entry) -> None:
-        head = typed(entry)
-        named = [] if head.by is None else [head.by]
-        if head.plan is not None:
-            named += [*head.plan.contributors, *head.plan.catchers]
-        for replica, *_ in named:
-            if not 0 <= replica < self.world.config.replicas:
-                message = f"replica {replica} is not below {self.world.config.replicas}"
-                raise BadEntry(f"entry {self.entries}: {message}") from None
+            planned = [*fields.plan.contributors, *fields.plan.catchers] if fields.plan else []
+            named = [("replica", member[0]) for member in (fields.by, *planned) if member]
+        for what, number in named:
+            if not 0 <= number < limits[what]:
+                raise BadEntry(f"entry {self.entries}: {what} {number} is not below {limits[what]}") from None
 
     def finish(self, truncated: str = "") -> Result:
         """Make the last checks and return the result. ``truncated`` says where the log is cut, if it is."""
@@ -234,21 +217,23 @@ class Checker:
         for name in (SameProgram.name, WholeCheckpoints.name):
             if not found[name].checked:
                 del found[name]
-        durability = next(v for v in self.invariants if isinstance(v, Durability))
-        result = Result(found, self.expected(), [], self.entries, self.world.commits, durability.lost_steps)
-        gradient = next(v for v in self.invariants if isinstance(v, Gradient))
-        result.corruptions_seen = gradient.corruptions_seen + self.world.corrupt.seen
-        result.truncated = truncated
-        result.caveats = next(v for v in self.invariants if isinstance(v, ExactlyOnce)).overlap.caveats()
-        result.caveats += self.world.lost.caveats()
+        result = Result(
+            found,
+            expected=self.expected(),
+            entries=self.entries,
+            steps_committed=self.world.commits,
+            lost_steps=self._by_name[Durability.name].lost_steps,
+            corruptions_seen=self._by_name[Gradient.name].corruptions_seen + self.world.corrupt.seen,
+            truncated=truncated,
+            caveats=self._by_name[ExactlyOnce.name].overlap.caveats() + self.world.lost.caveats(),
+            evidence=self._evidence(),
+        )
         result.failures = self._failures(result)
-        result.evidence = self._evidence()
         return result
 
     def _evidence(self) -> Evidence:
         world, config = self.world, self.world.config
-        convergence = next(v for v in self.invariants if isinstance(v, Convergence))
-        exactly_once = next(v for v in self.invariants if isinstance(v, ExactlyOnce))
+        convergence, exactly_once = self._by_name[Convergence.name], self._by_name[ExactlyOnce.name]
         return Evidence(
             ranks=config.replicas * config.ranks_per_replica,
             ranks_run=config.replicas * world.most_positions,

@@ -115,5 +115,5 @@ class Shrinking(Invariant):
         self.checked += 1
         if member not in self._released:
             message = f"{e[2]}.{e[3]} exits to grow before a round was planned without it"
-            self.fail(message, e, members=(member,))
+            self.fail(message, e)
         self._released.discard(member)

@@ -100,7 +100,7 @@ class SingleLineage(Invariant):
         was_final = life.since <= self._final_until.get(state, -math.inf) and life.state_of(e[4]) == state
         if state != self._final and not (was_final or self.world.lacks_heads):
             message = f"{life} rank {e[4]} ends well with step {e[5]} {short(e[6])}, not with the last state"
-            self.fail(message, e, members=(life.key,))
+            self.fail(message, e)
 
     # -- the ranks ------------------------------------------------------------------------------
 
@@ -110,7 +110,7 @@ class SingleLineage(Invariant):
             self._unknown(e, life)
         elif e[6] != book.base_lineage:
             message = f"{life} rank {e[4]} computes round {e[5]} on {short(e[6])}, not on the plan's base"
-            self.fail(message, e, round=e[5], members=(life.key,))
+            self.fail(message, e)
 
     def on_reused(self, e: Entry, life: Life, book: Book | None) -> None:
         self.checked += 1
@@ -136,18 +136,17 @@ class SingleLineage(Invariant):
                 f"{short(e[14])}; committed was {short(book.base_lineage)} to step {book.step_after} "
                 f"{short(book.lineage_after)}"
             )
-        self.fail(message, e, round=book.round, members=(life.key,))
+        self.fail(message, e)
 
     def _unknown(self, e: Entry, life: Life) -> None:
         if not (self.world.books.forgotten(e[5]) or self.world.lost.is_unstored(e[5])):
             message = f"{life} rank {e[4]} takes part in round {e[5]}, which no head has opened"
-            self.fail(message, e, round=e[5], members=(life.key,))
+            self.fail(message, e)
 
     def on_installed(self, e: Entry, life: Life) -> None:
         self._state(e, life.key, e[5], e[6])
 
-    def on_initial(self, e: Entry, life: Life) -> None:
-        self._state(e, life.key, e[5], e[6])
+    on_initial = on_installed
 
     def on_shard(self, e: Entry, life: Life) -> None:
         self._state(e, life.key, e[6], e[7])

@@ -30,14 +30,8 @@ class HeadView:
     target:    the commit to which this head rolls back, if it does and that commit is on the chain
     """
 
-    __slots__ = (
-        "by", "closed", "committed", "done", "end", "entry", "epoch", "opens", "recovering",
-        "rollback", "round", "t", "target", "version",
-    )  # fmt: skip
-
     def __init__(self, entry: Entry, world: World) -> None:
         _, self.t, self.version, self.epoch, self.round, status, by, closed, plan, rollback = entry
-        self.entry = entry
         self.recovering: bool = status == "recovering"
         self.by: Member | None = None if by is None else (by[0], by[1])
         self.closed: dict[str, Any] | None = closed
@@ -106,12 +100,6 @@ class World:
             self.lives[key] = found
         return found
 
-    def on_audit(self, e: Entry) -> None:
-        self.audit.add_names(e)
-
-    def on_parts(self, e: Entry) -> None:
-        self.audit.add_parts(e)
-
     def on_start(self, entry: Entry) -> None:
         self.life(entry[2], entry[3])
 
@@ -134,7 +122,6 @@ class World:
     def on_exit(self, entry: Entry) -> None:
         life = self.life(entry[2], entry[3])
         if life is not None:
-            life.exited = entry[1]
             self.gone[life.key] = self.lives.pop(life.key)
             life.forget()
         self.faults.life_over(entry[1], entry[2])
@@ -227,7 +214,6 @@ class World:
         self.aborts += book.kind == "train" and not head.committed
         if head.committed and head.closed is not None:
             book.step_after, book.lineage_after = head.closed["step_after"], head.closed["lineage_after"]
-            book.by = head.by
             neighbour = self._right_of(head.by, book)
             self.chain.extend(
                 Link(book.step_after, book.lineage_after, book.round, head.t, head.by, neighbour)

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from faultinject.checker import Entry
+from faultinject.checker.entries import WORK
 from faultinject.checker.lost import rounds_text
-from faultinject.checker.run import WORK
 
 from .causes import life_of
 from .merge import Logs

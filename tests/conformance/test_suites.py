@@ -16,7 +16,7 @@ from conformance.stores import ConsensusStoreConformance, Place
 from conformance.stores.values import record
 from conformance.suite import GUARANTEES, guarantee, missing
 from conformance.wires import WireConformance
-from faultinject.verdict_tables import MEANINGS
+from faultinject.checker.invariant import Invariant
 from ftruntime.protocol import store
 from tests.tools.device_suite import DeviceConformance
 from tests.tools.runtime_suite import RuntimeConformance
@@ -44,7 +44,7 @@ def _tests(suite):
 def test_guarantee_numbers_match_the_guarantees_page():
     page = (ROOT / "docs/guarantees.md").read_text(encoding="utf-8")
     assert {int(n): name for n, name in re.findall(r"^## (\d+)\. (\w+)$", page, re.M)} == GUARANTEES
-    assert list(MEANINGS) == list(GUARANTEES.values())
+    assert {each.name for each in Invariant.__subclasses__()} == set(GUARANTEES.values())
 
 
 @pytest.mark.parametrize("suite", SUITES)

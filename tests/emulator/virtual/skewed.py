@@ -4,7 +4,8 @@ import math
 import random
 
 from faultinject.checker import check
-from faultinject.checker.run import STATE, WORK
+from faultinject.checker.entries import WORK
+from faultinject.checker.run import STATE
 from faultinject.journals.merge import Logs, merge
 from faultinject.journals.run_log import framed
 

@@ -89,7 +89,7 @@ class Job:
                 self.put("initial", *member, p, *self.held[member][:2], states[p])
 
     def crash(self, member: Member, position: int = 0) -> None:
-        fault = {"kind": "crash", "target": [member[0], position], "cause": "hbm"}
+        fault = {"kind": "crash", "rank": [member[0], position], "cause": "hbm"}
         self.put("fault", fault)
         self.put("crash", *member, position, "hbm")
 

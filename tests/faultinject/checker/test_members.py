@@ -104,7 +104,7 @@ def test_a_rollback_past_a_live_replica_with_every_bucket_is_a_violation(log):
     """1.2, the right neighbour of the committer, does not die: what it has acknowledged is not lost."""
     for kind in ("exit", "crash"):
         del log[where(log, kind, of(1, 2))[0]]
-    del log[where(log, "fault", lambda e: e[2]["target"] == [1, 0])[1]]
+    del log[where(log, "fault", lambda e: e[2]["rank"] == [1, 0])[1]]
     assert broken(log) == {"durability"}
 
 

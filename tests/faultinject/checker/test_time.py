@@ -74,7 +74,7 @@ def test_convergence_is_not_judged_if_the_run_ends_before_its_bound():
 def test_states_shared_before_a_fault_do_not_count_as_convergence(log):
     """A late fault after which two replicas never hold the same again."""
     i = where(log, "head")[-8]
-    log.insert(i, ["fault", log[i][1], {"kind": "slow", "target": [1, 0]}])
+    log.insert(i, ["fault", log[i][1], {"kind": "slow", "rank": [1, 0]}])
     for n in reversed(where(log, "applied", of(1, 3))):
         if n > i:
             del log[n]
