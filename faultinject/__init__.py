@@ -11,7 +11,6 @@ from .points import POINTS
 from .restart import draw_restart
 from .schedule import Schedule, check, dump, dumps, load, loads
 from .shape import JobShape
-from .targets import ranks_of
 from .vocabulary import KINDS, AnyFault, Fault, Phase, kind_of
 
 __all__ = [
@@ -36,5 +35,4 @@ __all__ = [
     "kind_of",
     "load",
     "loads",
-    "ranks_of",
 ]

@@ -21,13 +21,10 @@ class Agenda:
     def __init__(self, schedule: Schedule) -> None:
         for index, fault in enumerate(schedule.faults):
             check_onset(fault, f"faults[{index}]")
-        self._by_phase: dict[Phase, list[AnyFault]] = {}
-        self._by_point: dict[str, list[AnyFault]] = {}
+        self._waiting: dict[str, list[AnyFault]] = {}  # by phase or point, which share no name
         for fault in schedule.faults:
-            if fault.point is not None:
-                self._by_point.setdefault(fault.point, []).append(fault)
-            if fault.phase is not None:
-                self._by_phase.setdefault(fault.phase, []).append(fault)
+            if onset := fault.point or fault.phase:
+                self._waiting.setdefault(onset, []).append(fault)
 
     def at_phase(self, replica: int, step: int, phase: Phase) -> tuple[AnyFault, ...]:
         """Remove and return the faults that are due now that ``replica`` is in ``phase`` of ``step``.
@@ -36,39 +33,24 @@ class Agenda:
         fault's phase, in the fault's step or a later one. If a fault targets no replica, like a store fault
         or a partition, any replica triggers it.
         """
-        waiting = self._by_phase.get(phase)
-        if not waiting:
+        if not self._waiting.get(phase):
             return ()
-        taken = tuple(fault for fault in waiting if _is_due(fault, replica, step))
-        if taken:
-            self._by_phase[phase] = [fault for fault in waiting if not _is_due(fault, replica, step)]
-        return taken
+        return self.at_point(phase, step, lambda fault: fault.target().replica in (None, replica))
 
     def at_point(self, point: str, step: int, hits: Callable[[AnyFault], bool]) -> tuple[AnyFault, ...]:
         """Remove and return the faults that are due now that a rank has reached ``point`` after ``step``
         updates. ``hits`` says whether a fault targets that rank, or no rank in particular."""
-        waiting = self._by_point.get(point)
-        if not waiting:
-            return ()
+        waiting = self._waiting.get(point, ())
         taken = tuple(fault for fault in waiting if (fault.step or 0) <= step and hits(fault))
         if taken:
-            self._by_point[point] = [fault for fault in waiting if fault not in taken]
+            self._waiting[point] = [fault for fault in waiting if fault not in taken]
         return taken
 
     @property
     def waits_for_points(self) -> bool:
         """Whether any pending fault is triggered by a named place in the protocol (``points.py``)."""
-        return any(self._by_point.values())
+        return any(waiting and waiting[0].point for waiting in self._waiting.values())
 
-    def waits_at(self, point: str) -> bool:
-        """Return whether any pending fault is triggered when a rank reaches the injection point ``point``."""
-        return bool(self._by_point.get(point))
-
-    def waits_for(self, phase: Phase) -> bool:
-        """Return whether any pending fault is triggered when a replica enters ``phase`` of a step."""
-        return bool(self._by_phase.get(phase))
-
-
-def _is_due(fault: AnyFault, replica: int, step: int) -> bool:
-    assert fault.step is not None
-    return fault.step <= step and fault.target().replica in (None, replica)
+    def waits_at(self, onset: str) -> bool:
+        """Return whether any pending fault is triggered at the phase or point ``onset``."""
+        return bool(self._waiting.get(onset))

@@ -8,35 +8,18 @@ import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from . import vocabulary as v
 from .shape import JobShape
-from .vocabulary import (
-    AnyFault,
-    CheckpointDamaged,
-    CorruptGradient,
-    CorruptOptimizer,
-    CorruptParameter,
-    DonorLost,
-    GpuBroken,
-    Group,
-    InfGradient,
-    LauncherDelay,
-    LauncherTwice,
-    NanGradient,
-    ReplicaLostForEver,
-    ScaleDown,
-    StoreEmpty,
-    StoreRestoredOld,
-    Zombie,
-)
+from .vocabulary import AnyFault
 
 RECOVERY_SECONDS = 900.0  # a cold restart at 98K ranks, the longest that is published
+Span = tuple[float, float]  # the beginning and the end, in virtual seconds
 
 
 class Outage(NamedTuple):
-    """Names the replicas that may be out of the job from ``begin`` until ``end``, in virtual seconds."""
+    """Names the replicas that may be out of the job during ``span``."""
 
-    begin: float
-    end: float
+    span: Span
     replicas: frozenset[int]
 
 
@@ -47,31 +30,39 @@ def fits_budget(faults: Iterable[AnyFault], shape: JobShape) -> bool:
     data, no replica may be out during the rebuild, including one that has left for good.
     """
     faults = tuple(faults)
-    outages = [outage for fault in faults if (outage := outage_of(fault, faults, shape)) is not None]
-    donors = sum(isinstance(fault, DonorLost) for fault in faults)  # that die, whoever they are, at any time
-    if _most_out_at_once(outages) + donors > shape.replicas - shape.min_replicas:
+    outages = [_outage_of(fault, faults, shape) for fault in faults if _put_out(fault, shape)]
+    donors = sum(
+        isinstance(fault, v.DonorLost) for fault in faults
+    )  # that die, whoever they are, at any time
+    # The number out is largest at the beginning of some outage.
+    if (
+        max((len(_out_at(outage.span[0], outages)) for outage in outages), default=0) + donors
+        > shape.replicas - shape.min_replicas
+    ):
         return False
-    lossy = [fault for fault in faults if isinstance(fault, StoreEmpty | StoreRestoredOld)]
+    lossy = [fault for fault in faults if isinstance(fault, v.StoreEmpty | v.StoreRestoredOld)]
     losses = [_span(fault, RECOVERY_SECONDS) for fault in lossy]
     if losses and donors:
         return False
-    return not any(_overlap(loss, outage) for loss in losses for outage in outages)
+    return not any(overlap(loss, outage.span) for loss in losses for outage in outages)
 
 
-def outage_of(fault: AnyFault, faults: Iterable[AnyFault], shape: JobShape) -> Outage | None:
+def _outage_of(fault: AnyFault, faults: Iterable[AnyFault], shape: JobShape) -> Outage:
     """Return which replicas ``fault`` may take down, and for which period, including any restart delays among
-    ``faults``. Return None if it takes none down."""
+    ``faults``."""
     replicas = _put_out(fault, shape)
-    if not replicas:
-        return None
-    delays = [other for other in faults if isinstance(other, LauncherDelay | LauncherTwice)]
+    delays = [other for other in faults if isinstance(other, v.LauncherDelay | v.LauncherTwice)]
     late = sum(delay.seconds for delay in delays if delay.replica in replicas)
-    begin, end = _span(fault, _length(fault) + late)
-    return Outage(begin, end, replicas)
+    return Outage(_span(fault, _length(fault) + late), replicas)
 
 
 TRAINS_ON = (
-    CorruptGradient | NanGradient | InfGradient | CorruptParameter | CorruptOptimizer | CheckpointDamaged
+    v.CorruptGradient
+    | v.NanGradient
+    | v.InfGradient
+    | v.CorruptParameter
+    | v.CorruptOptimizer
+    | v.CheckpointDamaged
 )
 
 
@@ -82,39 +73,32 @@ def _put_out(fault: AnyFault, shape: JobShape) -> frozenset[int]:
     return _cut_off(target.value) if target.name == "groups" else target.replicas(shape)
 
 
-def _cut_off(groups: tuple[Group, ...]) -> frozenset[int]:
+def _cut_off(groups: tuple[v.Group, ...]) -> frozenset[int]:
     """Return the replicas that a partition cuts off: those outside the group that has the store, or outside
     the largest group if none has it."""
-    core = next((group for group in groups if "store" in group), None)
-    if core is None:
-        core = max(groups, key=len)
+    core = max(groups, key=lambda group: ("store" in group, len(group)))
     apart = [party for group in groups if group is not core for party in group]
     return frozenset(party for party in apart if party != "store")
 
 
 def _length(fault: AnyFault) -> float:
-    if isinstance(fault, ReplicaLostForEver | ScaleDown):
+    if isinstance(fault, v.ReplicaLostForEver | v.ScaleDown):
         return math.inf
-    if isinstance(fault, GpuBroken):  # a restart to shrink, and one to grow
+    if isinstance(fault, v.GpuBroken):  # a restart to shrink, and one to grow
         return fault.duration + 2 * RECOVERY_SECONDS
-    if isinstance(fault, Zombie):
+    if isinstance(fault, v.Zombie):
         return fault.delay + RECOVERY_SECONDS
     return float(getattr(fault, "duration", 0.0)) + RECOVERY_SECONDS
 
 
-def _span(fault: AnyFault, length: float) -> tuple[float, float]:
+def _span(fault: AnyFault, length: float) -> Span:
     """Return the (begin, end) of a fault in seconds. One without a time may be in effect at any moment."""
     return (0.0, math.inf) if fault.at is None else (fault.at, fault.at + length)
 
 
-def _overlap(loss: tuple[float, float], outage: Outage) -> bool:
-    return loss[0] < outage.end and outage.begin < loss[1]
-
-
-def _most_out_at_once(outages: list[Outage]) -> int:
-    # The number out is largest at the beginning of some outage.
-    return max((len(_out_at(outage.begin, outages)) for outage in outages), default=0)
+def overlap(one: Span, other: Span) -> bool:
+    return one[0] < other[1] and other[0] < one[1]
 
 
 def _out_at(moment: float, outages: list[Outage]) -> frozenset[int]:
-    return frozenset().union(*(each.replicas for each in outages if each.begin <= moment < each.end))
+    return frozenset().union(*(each.replicas for each in outages if each.span[0] <= moment < each.span[1]))

@@ -72,7 +72,13 @@ def check_onset(fault: Fault, place: str) -> None:
     """Raise ScheduleError unless the fault has exactly one onset: a time, a step and phase, or a point."""
     either = 'give one of "at", "step" and "phase", or "point"'
     if fault.point is not None:
-        _check_point(fault, place, either)
+        if fault.point not in POINTS:
+            text = f"{shown(fault.point)} is not a fault point"
+            raise ScheduleError(f"{place}.point: {text}; {choose(fault.point, POINTS)}")
+        for name in ("at", "phase"):
+            if (value := getattr(fault, name)) is not None:
+                beside = f"stands beside point {shown(fault.point)}"
+                raise ScheduleError(f"{place}.{name}: {shown(value)} {beside}; {either}")
         return
     if fault.at is None and fault.step is None and fault.phase is None:
         raise ScheduleError(f"{place}: {kind_of(fault)} has no onset; {either}")
@@ -84,19 +90,6 @@ def check_onset(fault: Fault, place: str) -> None:
         if value is not None and getattr(fault, other) is None:
             beside = f"missing beside {name} {shown(value)}"
             raise ScheduleError(f"{place}.{other}: {beside}; write {FIELDS[other].write}")
-
-
-def _check_point(fault: Fault, place: str, either: str) -> None:
-    """Raise ScheduleError if the fault's point is unknown, or is combined with a time or a phase."""
-    assert fault.point is not None
-    if fault.point not in POINTS:
-        text = f"{shown(fault.point)} is not a fault point"
-        raise ScheduleError(f"{place}.point: {text}; {choose(fault.point, POINTS)}")
-    for name in ("at", "phase"):
-        value = getattr(fault, name)
-        if value is not None:
-            beside = f"stands beside point {shown(fault.point)}"
-            raise ScheduleError(f"{place}.{name}: {shown(value)} {beside}; {either}")
 
 
 def _check_one_target(fault: Fault, place: str) -> None:
@@ -125,48 +118,25 @@ def _check_groups(fault: Fault, groups: tuple[Group, ...], place: str) -> None:
 
 def _check_targets(fault: Fault, place: str, shape: JobShape) -> None:
     """Raise ScheduleError if the fault names a replica, position or host that the job does not have."""
-    for name, inner, what, size in (
-        ("rank", "position", "positions", shape.ranks_per_replica),
-        ("host", "host", "hosts", shape.hosts_per_replica),
-        ("rack", "rack", "racks", shape.racks_per_replica),
-    ):
-        _check_pair(
-            f"{place}.{name}", getattr(fault, name, None), inner, f"a replica has {what}", size, shape
-        )
-    for end in getattr(fault, "link", None) or ():
-        having, size = "a replica has positions", shape.ranks_per_replica
-        _check_pair(f"{place}.link", end, "position", having, size, shape)
-    for name, having, size in (
-        ("replica", "the job has replicas", shape.replicas),
-        ("position", "a replica has positions", shape.ranks_per_replica),
-        ("building", "the job has buildings", shape.buildings_used),
-    ):
-        number = getattr(fault, name, None)
-        if number is not None:
-            _check_number(f"{place}.{name}", number, name, number, having, size)
-    _check_parties(getattr(fault, "groups", None) or (), f"{place}.groups", shape)
-
-
-def _check_pair(
-    place: str, pair: tuple[int, int] | None, inner: str, having: str, size: int, shape: JobShape
-) -> None:
-    if pair is not None:
-        _check_replica(place, pair, pair[0], shape)
-        _check_number(place, pair, inner, pair[1], having, size)
-
-
-def _check_parties(groups: tuple[Group, ...], place: str, shape: JobShape) -> None:
-    for group in groups:
-        for party in group:
-            if party != "store":
-                _check_replica(place, groups, party, shape)
-
-
-def _check_replica(place: str, value: Any, replica: int, shape: JobShape) -> None:
-    _check_number(place, value, "replica", replica, "the job has replicas", shape.replicas)
-
-
-def _check_number(place: str, value: Any, what: str, number: int, having: str, size: int) -> None:
-    if number >= size:
-        remedy = f"{having} 0 to {size - 1}; choose one of them"
-        raise ScheduleError(f"{place}: {shown(value)} names {what} {number}, but {remedy}")
+    name, target = fault.target()
+    named: list[tuple[Any, str, int]]  # the value to show, and each number in it with what that counts
+    if name == "groups":
+        named = [(target, "replica", party) for group in target for party in group if party != "store"]
+    elif name in ("rank", "link", "host", "rack"):
+        parts = "replica", name if name in ("host", "rack") else "position"
+        pairs = target if name == "link" else [target]
+        named = [(pair, what, number) for pair in pairs for what, number in zip(parts, pair, strict=True)]
+    else:
+        named = [(target, name, target)] if name else []
+    sizes = {
+        "replica": ("the job", shape.replicas),
+        "building": ("the job", shape.buildings_used),
+        "position": ("a replica", shape.ranks_per_replica),
+        "host": ("a replica", shape.hosts_per_replica),
+        "rack": ("a replica", shape.racks_per_replica),
+    }
+    for value, what, number in named:
+        owner, size = sizes[what]
+        if number >= size:
+            remedy = f"{owner} has {what}s 0 to {size - 1}; choose one of them"
+            raise ScheduleError(f"{place}.{name}: {shown(value)} names {what} {number}, but {remedy}")

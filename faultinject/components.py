@@ -9,7 +9,7 @@ The shapes here are this project's choice: the source counts causes and says not
 
 import heapq
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from random import Random
 from typing import NamedTuple
 
@@ -20,15 +20,13 @@ from .shape import RANKS_PER_HOST, JobShape, Rank
 class Component(NamedTuple):
     """Describes a kind of part that fails, such as a GPU. A *unit* is one such part.
 
-    units:         returns the number of units in a job
-    first:         returns the first rank of a given unit
+    ranks:         how many consecutive ranks of a replica share one unit
     causes:        the rows of the cause table that belong to this component
     weibull_shape: the shape of the distribution of a unit's times between failures
     """
 
     name: str
-    units: Callable[[JobShape], int]
-    first: Callable[[JobShape, int], Rank]
+    ranks: int
     causes: tuple[str, ...]
     weibull_shape: float
 
@@ -41,31 +39,15 @@ class Component(NamedTuple):
         """The percentage of all interruptions that this component causes."""
         return sum(row.percent for row in self.rows)
 
-
-def _hosts(shape: JobShape) -> int:
-    return shape.replicas * shape.hosts_per_replica
-
-
-def _on_host(shape: JobShape, unit: int) -> Rank:
-    replica, host = divmod(unit, shape.hosts_per_replica)
-    return replica, host * RANKS_PER_HOST
-
-
-def _ranks(shape: JobShape) -> int:
-    return shape.ranks
+    def units_per_replica(self, shape: JobShape) -> int:
+        return -(-shape.ranks_per_replica // self.ranks)
 
 
 COMPONENTS: tuple[Component, ...] = (
-    Component(
-        "gpu",
-        _ranks,
-        JobShape.rank_at,
-        ("HBM3 memory", "PCIe device", "faulty GPU compute", "silent data corruption"),
-        0.8,
-    ),
-    Component("host", _hosts, _on_host, ("host maintenance", "kernel", "reboot"), 0.8),
-    Component("link", _ranks, JobShape.rank_at, ("network", "NCCL time-out"), 0.7),
-    Component("process", _ranks, JobShape.rank_at, ("software", "other"), 1.0),
+    Component("gpu", 1, ("HBM3 memory", "PCIe device", "faulty GPU compute", "silent data corruption"), 0.8),
+    Component("host", RANKS_PER_HOST, ("host maintenance", "kernel", "reboot"), 0.8),
+    Component("link", 1, ("network", "NCCL time-out"), 0.7),
+    Component("process", 1, ("software", "other"), 1.0),
 )
 
 
@@ -80,16 +62,17 @@ def component_interruptions(
     scales = []
     for number, component in enumerate(COMPONENTS):
         own = component.weibull_shape if weibull_shape is None else weibull_shape
-        mean = mtbf * component.units(shape) * 100.0 / component.percent
+        units = shape.replicas * component.units_per_replica(shape)
+        mean = mtbf * units * 100.0 / component.percent
         scales.append((mean / math.gamma(1 + 1 / own), own))
-        for unit in range(component.units(shape)):
-            waiting.append((_first_failure_s(rng, *scales[number]), number, unit))
+        waiting += ((_first_failure_s(rng, *scales[number]), number, unit) for unit in range(units))
     heapq.heapify(waiting)
     while True:
         now, number, unit = waiting[0]
         component = COMPONENTS[number]
         heapq.heapreplace(waiting, (now + rng.weibullvariate(*scales[number]), number, unit))
-        yield now, component.first(shape, unit), pick(rng, component.rows)
+        replica, place = divmod(unit, component.units_per_replica(shape))
+        yield now, (replica, place * component.ranks), pick(rng, component.rows)
 
 
 def _first_failure_s(rng: Random, scale_s: float, weibull_shape: float) -> float:

@@ -77,23 +77,6 @@ class JobShape(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         """The rank with this index when all ranks of the job are counted, replica by replica."""
         return divmod(index, self.ranks_per_replica)
 
-    def ranks_of_host(self, host: Host) -> tuple[Rank, ...]:
-        """The ranks that sit on a host."""
-        return self._block(host, RANKS_PER_HOST)
-
-    def ranks_of_rack(self, rack: Rack) -> tuple[Rank, ...]:
-        """The ranks that sit in a rack."""
-        return self._block(rack, RANKS_PER_RACK)
-
-    def ranks_of_replica(self, replica: int) -> tuple[Rank, ...]:
-        """All ranks of a replica."""
-        return tuple((replica, position) for position in range(self.ranks_per_replica))
-
-    def _block(self, block: tuple[int, int], size: int) -> tuple[Rank, ...]:
-        replica, number = block
-        last = min((number + 1) * size, self.ranks_per_replica)
-        return tuple((replica, position) for position in range(number * size, last))
-
 
 def host_of(rank: Rank) -> Host:
     """The host on which a rank sits."""

@@ -1,13 +1,15 @@
 """Resolves the target of a fault of any kind to ranks and replicas; see ``Fault.target()``."""
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Protocol
+from itertools import product
+from typing import Any, NamedTuple
 
-from .shape import JobShape, Rank
+from .shape import RANKS_PER_HOST, RANKS_PER_RACK, JobShape, Rank
 
 # Fields that name a target: a fault has one of them, or none if it hits the consensus store.
 NAMES = ("rank", "host", "rack", "link", "replica", "building", "groups", "position")
-IN_ONE_REPLICA = ("rank", "host", "rack")
+BLOCKS = {"host": RANKS_PER_HOST, "rack": RANKS_PER_RACK}
+IN_ONE_REPLICA = ("rank", *BLOCKS)
 
 
 class Target(NamedTuple):
@@ -40,11 +42,11 @@ class Target(NamedTuple):
             return (self.value,)
         if self.name == "link":
             return (self.value[0], self.value[1])
-        if self.name == "host":
-            return shape.ranks_of_host(self.value)
-        if self.name == "rack":
-            return shape.ranks_of_rack(self.value)
-        return tuple(rank for replica in self._whole(shape) for rank in shape.ranks_of_replica(replica))
+        if self.name in BLOCKS:
+            replica, first = self.value[0], self.value[1] * BLOCKS[self.name]
+            positions = range(first, min(first + BLOCKS[self.name], shape.ranks_per_replica))
+            return tuple((replica, position) for position in positions)
+        return tuple(product(self._whole(shape), range(shape.ranks_per_replica)))
 
     def replicas(self, shape: JobShape) -> frozenset[int]:
         """Return the replicas in which at least one rank is hit."""
@@ -63,14 +65,3 @@ class Target(NamedTuple):
         if self.name == "building":
             return shape.replicas_of_building(self.value)
         return (self.value,) if self.name == "replica" else ()
-
-
-class HasTarget(Protocol):
-    """The type of a fault in this module, which cannot import ``Fault`` without an import cycle."""
-
-    def target(self) -> Target: ...
-
-
-def ranks_of(fault: HasTarget, shape: JobShape) -> tuple[Rank, ...]:
-    """Return the ranks of a job of ``shape`` that ``fault`` hits, as (replica, position)."""
-    return fault.target().ranks(shape)

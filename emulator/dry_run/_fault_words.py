@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from faultinject import AnyFault, JobShape, kind_of, ranks_of
+from faultinject import AnyFault, JobShape, kind_of
 from faultinject.run_faults import DONOR_POINTS, FETCH_POINTS, RESTORE_POINTS, SAVE_POINTS, START_POINTS
 from ftruntime.protocol.description import some
 
@@ -74,7 +74,7 @@ WHEN: Final = {
 
 def replicas_hit(fault: AnyFault, shape: JobShape) -> list[int]:
     """Return the replicas that ``fault`` names. There are none for a fault of the whole job."""
-    return sorted({replica for replica, _ in ranks_of(fault, shape)})
+    return sorted({replica for replica, _ in fault.target().ranks(shape)})
 
 
 def in_words(fault: AnyFault, shape: JobShape, rank: int, point: str) -> str:

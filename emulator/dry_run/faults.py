@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from faultinject import POINTS, AnyFault, JobShape, kind_of, load, ranks_of, vocabulary
+from faultinject import POINTS, AnyFault, JobShape, kind_of, load, vocabulary
 from faultinject.live._slow_fetch import LAG_STEPS
 from faultinject.live.effects import EFFECTS, NETWORK_KINDS, STORE_KINDS
 from faultinject.live.injector import struck_file as struck_file
@@ -112,7 +112,7 @@ def victims(fault: AnyFault, shape: JobShape) -> dict[int, int]:
 
     The replica's other ranks stop or end with that rank. A fault without a target begins at any leader.
     """
-    return dict(reversed(ranks_of(fault, shape))) or dict.fromkeys(range(shape.replicas), 0)
+    return dict(reversed(fault.target().ranks(shape))) or dict.fromkeys(range(shape.replicas), 0)
 
 
 def draw_faults(

@@ -189,9 +189,9 @@ def _single_failures(job: PlannedJob) -> Iterator[tuple[float, Interruption]]:
         return
     bursts = job.failures.bursts
     for cause in CAUSES:
-        for outcome in cause.outcomes:
-            share = (1 - bursts) * cause.percent / 100 * outcome.percent / 100
-            yield share, outcome.make(rng, (0, gpus[0]), 0.0, cause.name)
+        for make, percent in cause.outcomes.items():
+            share = (1 - bursts) * cause.percent / 100 * percent / 100
+            yield share, make(rng, (0, gpus[0]), 0.0, cause.name)
     yield bursts * RACKS_OF_BURSTS, (Crash(rack=(0, 0), at=0.0, cause="rack power"),)
     yield bursts * (1 - RACKS_OF_BURSTS), (Crash(building=0, at=0.0, cause="building power"),)
 

@@ -42,10 +42,10 @@ LEAD_STEPS = 3  # A run trains this many steps before the logged or rare failure
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # Its multiples spread any number of seeds evenly over a log.
 ROOM_GIB = 64.0  # of a mock GPU beside the state: whether the real one has room is judged by ``capacity.py``
 _FATAL_SHARE = sum(
-    cause.percent * outcome.percent / 100
+    cause.percent * percent / 100
     for cause in CAUSES
-    for outcome in cause.outcomes
-    if isinstance(outcome.make(Random(0), (0, 0), 0.0, cause.name)[-1], Crash | Hang)
+    for make, percent in cause.outcomes.items()
+    if isinstance(make(Random(0), (0, 0), 0.0, cause.name)[-1], Crash | Hang)
 ) / sum(cause.percent for cause in CAUSES)
 
 

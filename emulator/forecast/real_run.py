@@ -43,7 +43,7 @@ def run_entries(folder: Path) -> list[Entry]:
     merged = merge(read_logs(folder))
     if not merged.timed:
         raise ConfigError(f"the logs in {folder} have no common clock; type step and restart instead")
-    return framed(merged, meta_of(read_config(folder)))
+    return list(framed(merged, meta_of(read_config(folder))))
 
 
 def measure_log(entries: Sequence[Entry]) -> MeasuredRun:

@@ -236,7 +236,7 @@ class Emulation:
         Normally there is no limit. But if a fault is scheduled for the commit vote, a leader may trigger that
         fault at its next event. The other rings must then not run past the time at which the fault would hit.
         """
-        waits = self.hub is not None and self.hub.agenda.waits_for(Phase.VOTE)
+        waits = self.hub is not None and self.hub.agenda.waits_at(Phase.VOTE)
         return self.lanes[0].next_time + COMMAND_S if waits else math.inf
 
     def _finish(self, reason: str) -> None:

@@ -5,6 +5,7 @@ and none of another, which a uniform mixture would not give.
 """
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any, get_args
 
@@ -61,7 +62,8 @@ def _arranged(
 ) -> list[AnyFault]:
     chance = r.random()
     if chance < CLUSTERED:
-        return _cluster(r, drawn)
+        first = r.choice(drawn)  # the others move close to it, in time or in steps
+        return [_near(r, first, fault) for fault in drawn]
     if chance < CLUSTERED + RETURNING:
         return _on_its_way_back(r, drawn, shape, horizon)
     if chance < CLUSTERED + RETURNING + AROUND:
@@ -102,9 +104,8 @@ def _gone_before(r: Random, drawn: list[AnyFault]) -> list[AnyFault]:
     found: list[AnyFault] = []
     for fault in drawn:
         if isinstance(fault, ScaleUp):
-            found.append(ScaleDown(replica=fault.replica, at=0.0))
-            if fault.at is not None:
-                found[-1] = msgspec.structs.replace(found[-1], at=round(r.uniform(0.0, fault.at), 1))
+            at = 0.0 if fault.at is None else round(r.uniform(0.0, fault.at), 1)
+            found.append(ScaleDown(replica=fault.replica, at=at))
         found.append(fault)
     return found
 
@@ -117,12 +118,6 @@ def _onset(r: Random, horizon: float, step_seconds: float) -> dict[str, Any]:
         step = {"step": r.randint(1, int(horizon / step_seconds))} if r.random() < 0.5 else {}
         return {"point": r.choice(COMMON_POINTS), **step}
     return {"step": r.randint(0, int(horizon / step_seconds)), "phase": r.choice(list(Phase))}
-
-
-def _cluster(r: Random, drawn: list[AnyFault]) -> list[AnyFault]:
-    """Pick one of the ``drawn`` faults at random, and move the others close to it, in time or in steps."""
-    first = r.choice(drawn)
-    return [_near(r, first, fault) for fault in drawn]
 
 
 def _on_its_way_back(r: Random, drawn: list[AnyFault], shape: JobShape, horizon: float) -> list[AnyFault]:
@@ -199,24 +194,19 @@ def _link(r: Random, shape: JobShape) -> tuple[tuple[int, int], tuple[int, int]]
     return ((one, position), (other, position))
 
 
-def _rack(r: Random, shape: JobShape) -> tuple[int, int]:
-    replica, position = _rank(r, shape)
-    return (replica, position // RANKS_PER_RACK)
-
-
 def _rank(r: Random, shape: JobShape) -> tuple[int, int]:
     return (r.randrange(shape.replicas), r.randrange(shape.ranks_per_replica))
 
 
-def _host(r: Random, shape: JobShape) -> tuple[int, int]:
+def _block(ranks: int, r: Random, shape: JobShape) -> tuple[int, int]:
     replica, position = _rank(r, shape)
-    return (replica, position // RANKS_PER_HOST)
+    return (replica, position // ranks)
 
 
 DRAW: dict[str, Callable[[Random, JobShape], Any]] = {
     "rank": _rank,
-    "host": _host,
-    "rack": _rack,
+    "host": partial(_block, RANKS_PER_HOST),
+    "rack": partial(_block, RANKS_PER_RACK),
     "building": lambda r, shape: r.randrange(shape.buildings_used),
     "link": _link,
     "position": lambda r, shape: r.randrange(shape.ranks_per_replica),

@@ -10,38 +10,19 @@ from itertools import combinations
 
 import msgspec
 
-from ..budget import fits_budget
+from .. import vocabulary as v
+from ..budget import Span, fits_budget, overlap
 from ..shape import JobShape
-from ..vocabulary import (
-    AnyFault,
-    Crash,
-    LauncherEarly,
-    LauncherTwice,
-    LinkFlap,
-    MessageDelay,
-    MessageReorder,
-    NanGradient,
-    OtherProgram,
-    ReplicaLostForEver,
-    ScaleDown,
-    StoreAway,
-    StoreEmpty,
-    StoreLeaderChange,
-    StoreLostAnswer,
-    StoreRestart,
-    StoreRestoredOld,
-    StoreSlow,
-    Zombie,
-)
+from ..vocabulary import AnyFault
 
 START_SECONDS = 5.0  # by then every first process has seen a head
 HEARD_SECONDS = 5.0  # after the store answers again, by then everybody has seen its newest head
 RETRIES_SECONDS = 300.0  # a replica whose starts all fail may be out of retries after this time
 RESET_SECONDS = 15.0  # a connection on which a message is later than this is reset
-NEEDS_STORE = StoreSlow | StoreAway | StoreRestart | StoreLostAnswer | StoreLeaderChange
-GONE = ReplicaLostForEver | ScaleDown
-LEAVES_ZOMBIE = Zombie | LauncherEarly | LauncherTwice
-LOSES_HEAD = StoreEmpty | StoreRestoredOld
+NEEDS_STORE = v.StoreSlow | v.StoreAway | v.StoreRestart | v.StoreLostAnswer | v.StoreLeaderChange
+GONE = v.ReplicaLostForEver | v.ScaleDown
+LEAVES_ZOMBIE = v.Zombie | v.LauncherEarly | v.LauncherTwice
+LOSES_HEAD = v.StoreEmpty | v.StoreRestoredOld
 
 
 def is_promised(faults: Iterable[AnyFault], shape: JobShape) -> bool:
@@ -68,12 +49,12 @@ def is_promised(faults: Iterable[AnyFault], shape: JobShape) -> bool:
 def _failing(fault: AnyFault, shape: JobShape) -> frozenset[int]:
     """Return the replicas whose starts fail for as long as ``fault`` lasts: it gives them another program,
     or cuts their own ranks off from each other."""
-    if isinstance(fault, OtherProgram):
+    if isinstance(fault, v.OtherProgram):
         return fault.target().replicas(shape)
-    if isinstance(fault, MessageDelay | MessageReorder):
+    if isinstance(fault, v.MessageDelay | v.MessageReorder):
         if fault.groups is not None or fault.seconds <= RESET_SECONDS:
             return frozenset()
-    elif not isinstance(fault, LinkFlap):
+    elif not isinstance(fault, v.LinkFlap):
         return frozenset()
     replicas = fault.target().replicas(shape)
     is_between = shape.ranks_per_replica == 1 or (fault.link is not None and len(replicas) > 1)
@@ -84,26 +65,22 @@ def _heads_are_known(losses: Sequence[AnyFault], faults: tuple[AnyFault, ...], s
     if not fits_budget(map(_as_outage, faults), msgspec.structs.replace(shape, min_replicas=1)):
         return False
     others = [_quiet(fault) for fault in faults if isinstance(fault, NEEDS_STORE)]
-    if any(_overlap(_quiet(loss), other) for loss in losses for other in others):
+    if any(overlap(_quiet(loss), other) for loss in losses for other in others):
         return False
-    if any(_overlap(_quiet(one), _quiet(other)) for one, other in combinations(losses, 2)):
+    if any(overlap(_quiet(one), _quiet(other)) for one, other in combinations(losses, 2)):
         return False
     return all(loss.at is None or loss.at >= START_SECONDS for loss in losses)
 
 
 def _as_outage(fault: AnyFault) -> AnyFault:
     """Treat a NaN gradient as a crash, since it may end its replica. Return other faults unchanged."""
-    if isinstance(fault, NanGradient):
-        return Crash(rank=fault.rank, at=fault.at, step=fault.step, phase=fault.phase)
+    if isinstance(fault, v.NanGradient):
+        return v.Crash(rank=fault.rank, at=fault.at, step=fault.step, phase=fault.phase)
     return fault
 
 
-def _quiet(fault: AnyFault) -> tuple[float, float]:
+def _quiet(fault: AnyFault) -> Span:
     """Return the (begin, end) in seconds during which ``fault`` may hide the newest head from a replica."""
     if fault.at is None:
         return (0.0, math.inf)
     return (fault.at - HEARD_SECONDS, fault.at + getattr(fault, "duration", 0.0) + HEARD_SECONDS)
-
-
-def _overlap(one: tuple[float, float], other: tuple[float, float]) -> bool:
-    return one[0] < other[1] and other[0] < one[1]

@@ -43,7 +43,7 @@ def shrink(case: Case, fails: Callable[[Case], bool], tries: int = TRIES) -> Cas
     """
     left = tries
     while True:
-        for simpler in _simpler(case):
+        for simpler in filter(_is_sound, _simpler(case)):
             if left == 0:
                 return case
             left -= 1
@@ -55,15 +55,15 @@ def shrink(case: Case, fails: Callable[[Case], bool], tries: int = TRIES) -> Cas
 
 
 def _simpler(case: Case) -> Iterator[Case]:
-    """Yield the valid variants of ``case`` that are simpler in one respect, the most useful ones first."""
+    """Yield the variants of ``case`` that are simpler in one respect, the most useful ones first."""
     for faults in (*_fewer(case.faults), *_shorter(case.faults)):
-        yield from _if_sound(msgspec.structs.replace(case, faults=faults))
+        yield msgspec.structs.replace(case, faults=faults)
     for job in _fewer_settings(case.job):
-        yield from _if_sound(msgspec.structs.replace(case, job=job))
+        yield msgspec.structs.replace(case, job=job)
     for name, values in SIMPLER.items():
         for value in values[: values.index(case.job[name])] if case.job[name] in values else values:
             if name not in ("replicas", "ranks_per_replica", "min_replicas") or value < case.job[name]:
-                yield from _if_sound(msgspec.structs.replace(case, job=_with(case.job, name, value)))
+                yield msgspec.structs.replace(case, job=_with(case.job, name, value))
 
 
 def _fewer_settings(job: dict[str, Any]) -> Iterator[dict[str, Any]]:
@@ -85,17 +85,16 @@ def _with(job: dict[str, Any], name: str, value: Any) -> dict[str, Any]:
     return {**changed, "min_replicas": min(changed["min_replicas"], changed["replicas"])}
 
 
-def _if_sound(case: Case) -> Iterator[Case]:
+def _is_sound(case: Case) -> bool:
     job = case.job
     too_small = job.get("on_gpu_loss") == "shrink" and job["ranks_per_replica"] < 2
     if too_small or job["samples_per_step"] % job.get("microbatch", 1) or not _streams_fit(job):
-        return
+        return False
     try:
         check(case.schedule, case.shape)
     except ScheduleError:
-        return  # it hits a rank that the smaller job has not
-    if is_promised(case.faults, case.shape):
-        yield case
+        return False  # it hits a rank that the smaller job has not
+    return is_promised(case.faults, case.shape)
 
 
 def _streams_fit(job: dict[str, Any]) -> bool:
@@ -116,20 +115,17 @@ def _fewer(faults: tuple[AnyFault, ...]) -> Iterator[tuple[AnyFault, ...]]:
 
 def _shorter(faults: tuple[AnyFault, ...]) -> Iterator[tuple[AnyFault, ...]]:
     for index, fault in enumerate(faults):
-        for simpler in (*_shorter_one(fault), *_rounder(fault)):
+        for simpler in _shorter_one(fault):
             yield (*faults[:index], simpler, *faults[index + 1 :])
 
 
 def _shorter_one(fault: AnyFault) -> Iterator[AnyFault]:
+    """Yield variants of ``fault`` that are shorter, or begin at a whole second or one step earlier."""
     for name in LENGTHS:
         length = getattr(fault, name, None)
         for seconds in ROUND:
             if length is not None and seconds < length:
                 yield msgspec.structs.replace(fault, **{name: seconds})
-
-
-def _rounder(fault: AnyFault) -> Iterator[AnyFault]:
-    """Yield variants of ``fault`` that begin earlier: at a whole second, or one step before."""
     if fault.at is not None and fault.at != round(fault.at):
         yield msgspec.structs.replace(fault, at=float(int(fault.at)))
     if fault.step:

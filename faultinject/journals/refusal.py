@@ -23,16 +23,14 @@ def refuse_uncheckable(folder: Path) -> None:
     has_own_store = (folder / "store").exists()
     loss = loss_in(folder / "journals")
     if loss is None:  # release 0.10 has not marked what the store lacks
-        loss = _own_stores_loss(folder) if has_own_store else _other_stores_loss(folder)
+        loss = _stores_loss(folder, has_own_store)
     if loss is not None:
         raise Uncheckable(check_refusal(loss, checkpoints_of(folder), has_own_store))
 
 
-def _own_stores_loss(folder: Path) -> Loss | None:
-    return Loss.STORE_LOG if is_shortened(folder / "store") else None
-
-
-def _other_stores_loss(folder: Path) -> Loss | None:
+def _stores_loss(folder: Path, is_own: bool) -> Loss | None:
+    if is_own:
+        return Loss.STORE_LOG if is_shortened(folder / "store") else None
     store = msgspec.json.decode(read_bounded(folder / CONNECT), type=Connect).store
     if (kind := split_kind(store)[0]) != "etcd":
         return None if kind == "embedded" else Loss.NO_HISTORY

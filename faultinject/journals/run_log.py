@@ -103,16 +103,12 @@ def streamed_log(folder: Path) -> Iterator[Entry]:
     )
     meta = meta_of(config, hangs) | {"missing": missing, "has_exits": has_exits}
     merged = merge(logs)
-    return _framed(merged._replace(caveats=merged.caveats + logs.caveats + caveats), meta, folding)
+    return framed(merged._replace(caveats=merged.caveats + logs.caveats + caveats), meta, folding)
 
 
-def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None) -> list[Entry]:
-    """Return the merged entries with the opening and closing entries that the checker needs. The opening
+def framed(merged: Merged, meta: dict[str, Any], folding: Folding | None = None) -> Iterator[Entry]:
+    """Yield the merged entries with the opening and closing entries that the checker needs. The opening
     entry also carries the caveats."""
-    return list(_framed(merged, meta, folding))
-
-
-def _framed(merged: Merged, meta: dict[str, Any], folding: Folding | None) -> Iterator[Entry]:
     losses = Losses()
     entries = WithKills(merged.entries, losses.note)
     caveats = list(merged.caveats)
@@ -257,7 +253,6 @@ def meta_of(config: JobConfig, hangs: bool = False) -> dict[str, Any]:
         stall += t.round + t.chunk
     return {
         "schema": 1,
-        "job": c.job,
         "replicas": c.replicas,
         "ranks_per_replica": c.ranks_per_replica,
         "buckets": len(c.ftar.buckets),
@@ -273,7 +268,6 @@ def meta_of(config: JobConfig, hangs: bool = False) -> dict[str, Any]:
         "lineage_root": beginning(c).lineage,
         "divisor": c.divisor,
         "lr_scaling": c.lr_scaling,
-        "consensus_faults": False,
         "store_epoch": 1,
         "on_unreadable": c.on_unreadable,
         **({"batch": c.batch} if c.batch == "constant" else {}),

@@ -44,9 +44,24 @@ def judge(folder: Path, watch: Callable[[Iterator[Entry]], Iterator[Entry]] = it
     """Check the journals of the job in ``folder``, whose entries pass through ``watch``. Raises UserError if
     they cannot be read."""
     gc.disable()  # entries are many and have no cycles: to look for some would take longer than all the rest
-    seen = _Seen()
+    meta: dict[str, Any] = {}
+    audited, probes = False, 0  # whether the log has digests of states, and how often digests of samples
+
+    def noting(log: Iterator[Entry]) -> Iterator[Entry]:
+        nonlocal meta, audited, probes
+        for count, entry in enumerate(log, 1):
+            if entry[0] == "meta":
+                meta = entry[2]
+            elif entry[0] in ("initial", "installed"):
+                audited |= bool(entry[7])
+            elif entry[0] == "audit":
+                probes += bool(entry[5])
+            if count % PROGRESS_ENTRIES == 0 and sys.stderr.isatty():
+                click.echo(f"checked {count:,} entries, up to second {entry[1]:,.0f} of the job", err=True)
+            yield entry
+
     try:
-        result = check(seen.watch(watch(streamed_log(folder))))
+        result = check(noting(watch(streamed_log(folder))))
     except sqlite3.Error as error:
         raise UserError(
             f"the event logs cannot be sorted: {error}; let TMPDIR name a folder with room"
@@ -67,40 +82,16 @@ def judge(folder: Path, watch: Callable[[Iterator[Entry]], Iterator[Entry]] = it
         raise UserError(f"{folder} cannot be read: {error}") from None
     finally:
         gc.enable()
-    if not seen.audited:
+    if not audited:
         _discount(result, AUDITED)
-    meta = seen.meta
     if not meta["timed"]:
         _discount(result, TIMED)
     if not meta["has_exits"]:
         _discount(result, ("blast_radius",))
     result.failures += [f"incomplete: {line}" for line in meta["missing"]]
-    unprobed = seen.probes < 2 and result.invariants["exactly_once"].checked and meta["replicas"] > 1
+    unprobed = probes < 2 and result.invariants["exactly_once"].checked and meta["replicas"] > 1
     caveats = meta["caveats"] + result.caveats + ([BY_NUMBER] if unprobed else [])
-    return Verdict(result, seen.audited, not meta["missing"], caveats)
-
-
-class _Seen:
-    """Collects facts about an event log as it is read: the run's settings, whether it has state digests, and
-    how many entries have digests of data samples."""
-
-    def __init__(self) -> None:
-        self.meta: dict[str, Any] = {}
-        self.audited = False
-        self.probes = 0
-
-    def watch(self, log: Iterator[Entry]) -> Iterator[Entry]:
-        """Yield the entries of ``log`` while noting what they contain, and show progress on a terminal."""
-        for count, entry in enumerate(log, 1):
-            if entry[0] == "meta":
-                self.meta = entry[2]
-            elif entry[0] in ("initial", "installed"):
-                self.audited |= bool(entry[7])
-            elif entry[0] == "audit":
-                self.probes += bool(entry[5])
-            if count % PROGRESS_ENTRIES == 0 and sys.stderr.isatty():
-                click.echo(f"checked {count:,} entries, up to second {entry[1]:,.0f} of the job", err=True)
-            yield entry
+    return Verdict(result, audited, not meta["missing"], caveats)
 
 
 def _discount(result: Result, names: tuple[str, ...]) -> None:

@@ -217,9 +217,16 @@ class Injector:
     def crash(self) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def freeze(self, seconds: float) -> None:
-        """Stop every Python thread of this process for ``seconds``."""
-        _freeze_process(seconds)
+    def freeze(self, seconds: float, *on_waking: Callable[[], object]) -> None:
+        """Stop every Python thread of this process for ``seconds``, in a C function that keeps the
+        interpreter lock. Then call the C functions ``on_waking``."""
+        libc = ctypes.PyDLL(None)
+        end = time.monotonic() + seconds
+        while (left := end - time.monotonic()) > 0:  # a signal ends the call early
+            sleep = partial(libc.poll, None, 0, 1 + int(1000 * left))
+            # No Python runs between these calls. If any did, another thread could end the process there.
+            # A tested job's Python may be 3.10, which lacks ``operator.call``.
+            list(map(operator.methodcaller("__call__"), [sleep, *on_waking]))
 
     def freeze_as_zombie(self, fault: Written) -> None:
         """Freeze this process for the delay of ``fault``, and mark the fault as having acted when it wakes.
@@ -231,7 +238,7 @@ class Injector:
         (draft := marker.with_suffix(".draft")).write_bytes(b"\0")
         # A call through ctypes would run the audit hooks first, and any other call would release the lock.
         with draft.replace(marker).open("r+b") as file, mmap.mmap(file.fileno(), 1) as mark:
-            _freeze_process(fault.delay, partial(mark.__setitem__, 0, 1))
+            self.freeze(fault.delay, partial(mark.__setitem__, 0, 1))
 
     def doom_device(self, kind: str, fault: Written | None = None) -> None:
         """Make the device hang, or fail with one of ``DEVICE_ERRORS``, when it is next used. At that moment
@@ -278,14 +285,3 @@ def store_of(launcher: int) -> int | None:
                 if "ftruntime.stores.serve" in child.cmdline():
                     return int(child.pid)
     return None
-
-
-def _freeze_process(seconds: float, *on_waking: Callable[[], object]) -> None:
-    """Sleep in a C function that keeps the interpreter lock, and then call the C functions ``on_waking``."""
-    libc = ctypes.PyDLL(None)
-    end = time.monotonic() + seconds
-    while (left := end - time.monotonic()) > 0:  # a signal ends the call early
-        sleep = partial(libc.poll, None, 0, 1 + int(1000 * left))
-        # No Python runs between these calls. If any did, another thread could end the process there.
-        # A tested job's Python may be 3.10, which lacks ``operator.call``.
-        list(map(operator.methodcaller("__call__"), [sleep, *on_waking]))

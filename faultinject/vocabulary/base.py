@@ -5,7 +5,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 import msgspec
 
-from ..shape import Rank
+from ..shape import Host, Rack, Rank
 from ..targets import NAMES, Target
 
 Party: TypeAlias = int | Literal["store"]  # who can be cut off: a replica, or the consensus store
@@ -83,3 +83,31 @@ class Fault(
     def target(self) -> Target:
         """Return what this fault hits, as the name and value of its target field."""
         return Target.of({name: getattr(self, name, None) for name in NAMES})
+
+
+class AtRankOrHost(Fault, frozen=True, kw_only=True):
+    """The base of faults that hit one rank, or all ranks of a host."""
+
+    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
+
+    rank: Rank | None = None
+    host: Host | None = None
+
+
+class AtRankOrReplica(Fault, frozen=True, kw_only=True):
+    """The base of faults that hit one rank, or all ranks of a replica."""
+
+    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "replica")
+
+    rank: Rank | None = None
+    replica: int | None = None
+
+
+class AtPlace(AtRankOrHost, frozen=True, kw_only=True):
+    """The base of faults that hit the processes of any one of ``PLACES``."""
+
+    ONE_OF = PLACES
+
+    rack: Rack | None = None
+    replica: int | None = None
+    building: int | None = None

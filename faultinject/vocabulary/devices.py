@@ -1,9 +1,9 @@
 """GPU faults: errors, exhausted memory, stragglers and silent data corruption."""
 
-from typing import ClassVar, Literal
+from typing import Literal
 
-from ..shape import Host, Rank
-from .base import Fault, Trait
+from ..shape import Rank
+from .base import AtRankOrHost, Fault, Trait
 
 
 class UncorrectableEcc(Fault, frozen=True, kw_only=True, tag="uncorrectable_ecc"):
@@ -13,17 +13,13 @@ class UncorrectableEcc(Fault, frozen=True, kw_only=True, tag="uncorrectable_ecc"
     rank: Rank
 
 
-class GpuLost(Fault, frozen=True, kw_only=True, tag="gpu_lost"):
+class GpuLost(AtRankOrHost, frozen=True, kw_only=True, tag="gpu_lost"):
     """GPUs fall off the bus. The error is fatal to their processes, which end at once."""
 
     TRAITS = Trait.TRAINER
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
-
-    rank: Rank | None = None
-    host: Host | None = None
 
 
-class GpuBroken(Fault, frozen=True, kw_only=True, tag="gpu_broken"):
+class GpuBroken(AtRankOrHost, frozen=True, kw_only=True, tag="gpu_broken"):
     """GPUs fail until repaired. Their processes die; the replica takes a spare host, waits or shrinks.
 
     gpus: the numbers of the broken GPUs within the replica; by default, the target's GPUs. Give them when a
@@ -31,10 +27,7 @@ class GpuBroken(Fault, frozen=True, kw_only=True, tag="gpu_broken"):
     """
 
     TRAITS = Trait.REPLICAS | Trait.ONLY_FIRST
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
 
-    rank: Rank | None = None
-    host: Host | None = None
     duration: float
     gpus: tuple[int, ...] = ()
 
@@ -55,17 +48,15 @@ class OutOfMemory(Fault, frozen=True, kw_only=True, tag="out_of_memory"):
     rank: Rank
 
 
-class Slow(Fault, frozen=True, kw_only=True, tag="slow"):
+class Slow(AtRankOrHost, frozen=True, kw_only=True, tag="slow"):
     """Compute or link is ``factor`` times slower.
 
     period: if set, the target is slow only during the first half of every ``period`` seconds
     """
 
     TRAITS = Trait.TRAINER
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host", "replica")
+    ONE_OF = ("rank", "host", "replica")
 
-    rank: Rank | None = None
-    host: Host | None = None
     replica: int | None = None
     part: Literal["compute", "link"] = "compute"
     factor: float

@@ -71,9 +71,7 @@ def kind_of(fault: Fault) -> str:
     return str(fault.__struct_config__.tag)
 
 
-KINDS: dict[str, type[AnyFault]] = {
-    str(cls.__struct_config__.tag): cls for cls in get_args(AnyFault)
-}  # in the order above
+KINDS: dict[str, type[AnyFault]] = {str(cls.__struct_config__.tag): cls for cls in get_args(AnyFault)}
 
 JobFault: TypeAlias = (
     j.AllReplicasCrash

@@ -5,12 +5,7 @@ is kept. What a fault can do to the runtime is therefore to delay messages, to b
 let messages of different links overtake each other.
 """
 
-from typing import ClassVar
-
-from ..shape import Host, Rack, Rank
-from .base import PLACES, Fault, Group, Link, Trait
-
-WAYS = (*PLACES, "link", "groups")
+from .base import PLACES, AtPlace, Fault, Group, Link, Trait
 
 
 class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
@@ -22,7 +17,7 @@ class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
     """
 
     TRAITS = Trait.REPLICAS
-    ONE_OF: ClassVar[tuple[str, ...]] = ("groups", "link", "building")
+    ONE_OF = ("groups", "link", "building")
 
     groups: tuple[Group, ...] | None = None
     link: Link | None = None
@@ -31,31 +26,21 @@ class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
     duration: float
 
 
-class LinkFlap(Fault, frozen=True, kw_only=True, tag="link_flap"):
+class LinkFlap(AtPlace, frozen=True, kw_only=True, tag="link_flap"):
     """Links are down. Transfers over them fail with retries exceeded."""
 
     TRAITS = Trait.REPLICAS
-    ONE_OF: ClassVar[tuple[str, ...]] = (*PLACES, "link")
+    ONE_OF = (*PLACES, "link")
 
-    rank: Rank | None = None
-    host: Host | None = None
-    rack: Rack | None = None
-    replica: int | None = None
-    building: int | None = None
     link: Link | None = None
     duration: float
 
 
-class MessageFault(Fault, frozen=True, kw_only=True):
+class MessageFault(AtPlace, frozen=True, kw_only=True):
     """The base of faults that hit messages: from one target, over one link, or between groups of replicas."""
 
-    ONE_OF: ClassVar[tuple[str, ...]] = WAYS
+    ONE_OF = (*PLACES, "link", "groups")
 
-    rank: Rank | None = None
-    host: Host | None = None
-    rack: Rack | None = None
-    replica: int | None = None
-    building: int | None = None
     link: Link | None = None
     groups: tuple[Group, ...] | None = None
     duration: float

@@ -1,25 +1,18 @@
 """Faults of processes: they end, stand still, hang, come back as zombies, or have a wrong clock."""
 
-from typing import ClassVar, Literal
+from typing import Literal
 
-from ..shape import Host, Rack, Rank
-from .base import PLACES, Fault, Trait
+from ..shape import Rank
+from .base import AtPlace, AtRankOrHost, Fault, Trait
 
 
-class Crash(Fault, frozen=True, kw_only=True, tag="crash"):
+class Crash(AtPlace, frozen=True, kw_only=True, tag="crash"):
     """Processes end at once; connections are reset.
 
     If the target is a rack or a building, all its replicas are hit at the same instant, as when power fails.
     """
 
     TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.RECOVERING
-    ONE_OF: ClassVar[tuple[str, ...]] = PLACES
-
-    rank: Rank | None = None
-    host: Host | None = None
-    rack: Rack | None = None
-    replica: int | None = None
-    building: int | None = None
 
 
 class Hang(Fault, frozen=True, kw_only=True, tag="hang"):
@@ -62,41 +55,29 @@ class Zombie(Fault, frozen=True, kw_only=True, tag="zombie"):
     delay: float
 
 
-class Pause(Fault, frozen=True, kw_only=True, tag="pause"):
+class Pause(AtPlace, frozen=True, kw_only=True, tag="pause"):
     """Processes stop and continue (SIGSTOP, SIGCONT).
 
     A pause shorter than the replica's lease makes it a straggler. During a longer one, the lease expires.
     """
 
     TRAITS = Trait.TRAINER | Trait.ANY_TIME
-    ONE_OF: ClassVar[tuple[str, ...]] = PLACES
 
-    rank: Rank | None = None
-    host: Host | None = None
-    rack: Rack | None = None
-    replica: int | None = None
-    building: int | None = None
     duration: float
 
 
-class ClockSkew(Fault, frozen=True, kw_only=True, tag="clock_skew"):
+class ClockSkew(AtRankOrHost, frozen=True, kw_only=True, tag="clock_skew"):
     """Clocks and timers run ``rate`` times as fast. No decision may assume that two clocks agree."""
 
     TRAITS = Trait.TRAINER
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
 
-    rank: Rank | None = None
-    host: Host | None = None
     rate: float
     duration: float
 
 
-class ClockJump(Fault, frozen=True, kw_only=True, tag="clock_jump"):
+class ClockJump(AtRankOrHost, frozen=True, kw_only=True, tag="clock_jump"):
     """Clocks jump by ``jump`` seconds, which may be negative."""
 
     TRAITS = Trait.TRAINER
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
 
-    rank: Rank | None = None
-    host: Host | None = None
     jump: float

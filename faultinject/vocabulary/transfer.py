@@ -1,9 +1,9 @@
 """Faults of data on its way or at rest: chunks of FTAR, ranges of a fetch, checkpoints, samples."""
 
-from typing import ClassVar, Literal
+from typing import Literal
 
-from ..shape import Host, Rank
-from .base import Fault, Trait
+from ..shape import Rank
+from .base import AtRankOrHost, AtRankOrReplica, Fault, Trait
 
 Damage = Literal["torn", "truncated", "missing"]
 
@@ -34,14 +34,11 @@ class DonorLost(Fault, frozen=True, kw_only=True, tag="donor_lost"):
     rank: Rank
 
 
-class DonorSlow(Fault, frozen=True, kw_only=True, tag="donor_slow"):
+class DonorSlow(AtRankOrReplica, frozen=True, kw_only=True, tag="donor_slow"):
     """Serving the state takes ``factor`` times as long."""
 
     TRAITS = Trait.REPLICAS | Trait.AT_A_DONOR
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "replica")
 
-    rank: Rank | None = None
-    replica: int | None = None
     factor: float
     duration: float
 
@@ -56,36 +53,27 @@ class CheckpointDamaged(Fault, frozen=True, kw_only=True, tag="checkpoint_damage
     damage: Damage = "torn"
 
 
-class DiskFull(Fault, frozen=True, kw_only=True, tag="disk_full"):
+class DiskFull(AtRankOrHost, frozen=True, kw_only=True, tag="disk_full"):
     """Checkpoints cannot be written. They are never recorded in the head."""
 
     TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.NEEDS_CHECKPOINTS
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "host")
 
-    rank: Rank | None = None
-    host: Host | None = None
     duration: float
 
 
-class LoaderStuck(Fault, frozen=True, kw_only=True, tag="loader_stuck"):
+class LoaderStuck(AtRankOrReplica, frozen=True, kw_only=True, tag="loader_stuck"):
     """The data loader blocks. A step that begins within ``duration`` waits."""
 
     TRAITS = Trait.TRAINER
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "replica")
 
-    rank: Rank | None = None
-    replica: int | None = None
     duration: float
 
 
-class LoaderSlow(Fault, frozen=True, kw_only=True, tag="loader_slow"):
+class LoaderSlow(AtRankOrReplica, frozen=True, kw_only=True, tag="loader_slow"):
     """Each step waits ``seconds`` for its samples."""
 
     TRAITS = Trait.TRAINER
-    ONE_OF: ClassVar[tuple[str, ...]] = ("rank", "replica")
 
-    rank: Rank | None = None
-    replica: int | None = None
     seconds: float
     duration: float
 

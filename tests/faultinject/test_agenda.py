@@ -16,10 +16,10 @@ def test_a_fault_waits_for_its_own_replica_and_its_phase():
     assert agenda.at_phase(1, 2, Phase.FTAR) == ()
     assert agenda.at_phase(0, 3, Phase.FTAR) == ()
     assert agenda.at_phase(1, 3, Phase.VOTE) == ()
-    assert agenda.waits_for(Phase.FTAR)
+    assert agenda.waits_at(Phase.FTAR)
     assert agenda.at_phase(1, 3, Phase.FTAR) == (fault,)
     assert agenda.at_phase(1, 3, Phase.FTAR) == ()
-    assert not agenda.waits_for(Phase.FTAR)
+    assert not agenda.waits_at(Phase.FTAR)
 
 
 def test_a_replica_that_was_away_in_that_step_is_hit_in_a_later_one():
@@ -37,7 +37,7 @@ def test_a_fault_without_a_replica_strikes_the_first_that_reaches_its_phase():
 def test_a_fault_waits_for_its_point_its_step_and_a_rank_that_it_hits():
     fault = Crash(rank=(1, 0), step=3, point="vote.yes")
     agenda = Agenda(Schedule(faults=(fault,)))
-    assert agenda.waits_for_points and not any(map(agenda.waits_for, Phase))
+    assert agenda.waits_for_points and not any(map(agenda.waits_at, Phase))
     assert agenda.at_point("vote.no", 3, lambda fault: True) == ()
     assert agenda.at_point("vote.yes", 2, lambda fault: True) == ()
     assert agenda.at_point("vote.yes", 3, lambda fault: False) == ()

@@ -22,7 +22,6 @@ from faultinject import (
     dumps,
     kind_of,
     loads,
-    ranks_of,
 )
 from faultinject.causes import CAUSES, strike
 from faultinject.components import COMPONENTS
@@ -39,8 +38,7 @@ def test_the_table_of_failure_causes_is_complete():
     assert sum(cause.percent for cause in CAUSES) == pytest.approx(100.0)
     assert len({cause.name for cause in CAUSES}) == 11
     for cause in CAUSES:
-        assert sum(outcome.percent for outcome in cause.outcomes) == 100
-        assert cause.why
+        assert sum(cause.outcomes.values()) == 100
 
 
 def test_causes_come_as_often_as_published():
@@ -273,13 +271,13 @@ def test_a_share_of_bursts_takes_racks_and_buildings():
     assert len(buildings) / (len(racks) + len(buildings)) == pytest.approx(0.1, abs=0.035)
     assert {fault.rack[1] for fault in racks} == {0, 1, 2, 3}
     assert {fault.building for fault in buildings} == {0, 1, 2, 3}
-    assert len(ranks_of(buildings[0], shape)) == 3 * 64 and len(ranks_of(racks[0], shape)) == 16
+    assert len(buildings[0].target().ranks(shape)) == 3 * 64 and len(racks[0].target().ranks(shape)) == 16
 
 
 def test_a_few_repeat_offenders_get_their_share_of_failures():
     patterns = Patterns(offenders=3, offender_share=0.5)
     faults = draw(SHAPE, horizon_seconds=3e6, mtbf_seconds=300, seed=7, patterns=patterns).faults
-    hosts = Counter(host_of(rank) for f in faults if f.cause for rank in ranks_of(f, SHAPE)[:1])
+    hosts = Counter(host_of(rank) for f in faults if f.cause for rank in f.target().ranks(SHAPE)[:1])
     worst, others = hosts.most_common(3), hosts.most_common()[3:]
     assert sum(count for _, count in worst) / hosts.total() == pytest.approx(0.5 + 0.5 * 3 / 96, abs=0.03)
     assert max(count for _, count in others) < min(count for _, count in worst) / 5

@@ -9,7 +9,7 @@ from typing import get_args
 
 import pytest
 
-from faultinject import KINDS, AnyFault, JobShape, Schedule, dump, dumps, kind_of, load, loads, ranks_of
+from faultinject import KINDS, AnyFault, JobShape, Schedule, dump, dumps, kind_of, load, loads
 from faultinject.vocabulary import Crash, Partition, Pause, Phase, Slow, StoreAway, Zombie
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -72,7 +72,7 @@ def test_each_fault_hits_the_expected_ranks():
     }
     for fault, (replica, ranks) in hits.items():
         assert fault.target().replica == replica
-        assert list(ranks_of(fault, small)) == ranks
+        assert list(fault.target().ranks(small)) == ranks
 
 
 def test_a_job_shape_counts_its_ranks_and_hosts_and_locates_a_rank():
