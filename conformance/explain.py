@@ -23,8 +23,22 @@ def example(text: str) -> str:
     return ""
 
 
+def lacking_fixture(item: pytest.Item, suite: type[Conformance]) -> str:
+    """A message about a required fixture that is undefined; "" if all are defined."""
+    info: Any = getattr(item, "_fixtureinfo", None)
+    for name in info.names_closure if info else ():
+        if name != "request" and not info.name2fixturedefs.get(name):
+            return f"{suite.__name__} has no fixture {name!r}: the docstring of its suite says what it gives"
+    return ""
+
+
 def misuse(report: pytest.TestReport, error: BaseException | None, suite: type[Conformance]) -> str:
-    """Return why the remaining tests of ``suite`` are pointless (a wrong set-up or a hang), or else ""."""
+    """Return why the remaining tests of ``suite`` are pointless, or else "". The back end may lack a member
+    of its interface, be set up wrongly, or hang."""
+    if isinstance(error, AttributeError) and error.obj is not None and (name := error.name):
+        for seam in suite.SEAMS:
+            if not name.startswith("_") and name in {*dir(seam), *seam.__annotations__}:
+                return f"{type(error.obj).__name__} has no {name!r}: {seam.__module__}.{seam.__name__} has it"
     if isinstance(error, Misuse):
         return f"{suite.__name__}: {error}"
     message = str(error) if error is not None else ""

@@ -6,36 +6,30 @@ and reports which guarantees held. See ``conformance.suite`` for how to write a 
 
 import inspect
 import sys
+import threading
+import time
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
-from typing import Any, Final
+from pkgutil import iter_modules
+from typing import Final
 
 import pytest
 
-from . import explain, incomplete, leaks
+from . import explain
 from .broken import Broken
 from .options import OPTIONS, destination, given
 from .recorder import Recorder, excuse, reason_of, unrelated_file
 from .suite import NOT_RUN, POOL, RUN_AGAIN, Conformance, chosen, missing
 
 # Imported after this, so that a failed assertion shows its values.
-NAMES: Final = (
-    "allreduce",
-    "jobs",
-    "loaders",
-    "samples",
-    "scale",
-    "simulator",
-    "snapshots",
-    "stores",
-    "wires",
-)
-SUITES: Final = [f"conformance.{name}" for name in NAMES]
+SUITES: Final = [f"conformance.{each.name}" for each in iter_modules([Path(__file__).parent]) if each.ispkg]
 pytest.register_assert_rewrite(*(name for name in SUITES if name not in sys.modules))
 BOUND_S: Final = 120  # no conformance test takes longer, whatever the back end does
+GRACE_S: Final = 5.0  # for threads that are ending
 _COLLECTED = pytest.StashKey[Counter[type[Conformance]]]()
-_THREADS = pytest.StashKey[Any]()
+_UNUSABLE = pytest.StashKey[dict[type[Conformance], str]]()  # why; their remaining tests are not run
+_THREADS = pytest.StashKey[set[threading.Thread]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -65,6 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
         except OSError as error:
             raise pytest.UsageError(f"--conformance-report {folder}: {error.strerror}") from None
     config.stash[_COLLECTED] = Counter()
+    config.stash[_UNUSABLE] = {}
     config.pluginmanager.register(Recorder(config), "conformance-recorder")
     if name := given(config, "--backend"):
         try:
@@ -153,18 +148,24 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.fail(str(error), pytrace=False)
     if reason:
         pytest.skip(reason)
-    if line := incomplete.known(item.config, suite):
+    if line := item.config.stash[_UNUSABLE].get(suite, ""):
         pytest.skip(f"{NOT_RUN}{line}")
-    if line := incomplete.fixture(item, suite):
-        pytest.fail(incomplete.note(item.config, suite, line), pytrace=False)
-    item.stash[_THREADS] = leaks.running()
+    if line := explain.lacking_fixture(item, suite):
+        item.config.stash[_UNUSABLE][suite] = line
+        pytest.fail(line, pytrace=False)
+    item.stash[_THREADS] = set(threading.enumerate())
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
+    """Fail a test whose back end leaves threads running (guarantee 12)."""
     yield
-    if _THREADS in item.stash and (names := leaks.left_behind(item.stash[_THREADS])):
-        pytest.fail(f"the back end leaves threads behind: {names}", pytrace=False)
+    end = time.monotonic() + GRACE_S
+    while _THREADS in item.stash and (left := set(threading.enumerate()) - item.stash[_THREADS]):
+        if time.monotonic() > end:
+            names = ", ".join(sorted(thread.name for thread in left))
+            pytest.fail(f"the back end leaves threads behind: {names}", pytrace=False)
+        time.sleep(0.01)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -176,8 +177,8 @@ def pytest_runtest_makereport(
     suite = _suite(item)
     if suite is not None:
         error = call.excinfo.value if call.excinfo else None
-        if line := incomplete.method(error, suite) or explain.misuse(report, error, suite):
-            incomplete.note(item.config, suite, line)
+        if line := explain.misuse(report, error, suite):
+            item.config.stash[_UNUSABLE][suite] = line
             report.longrepr = report.longrepr if explain.wants_traceback(item) else line
         elif report.failed and (text := explain.explained(item, report, error)):
             report.conformance_example = explain.brief(report, error)  # type: ignore[attr-defined]

@@ -13,6 +13,7 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
@@ -183,16 +184,9 @@ def serve(descriptor: int) -> None:
             except Broken as broken:
                 answer = (False, (broken.promised, broken.came, broken.history, broken.guarantee))
             except Exception as error:
-                answer = (False, _one_line(error))
+                at, text = traceback.extract_tb(error.__traceback__)[-1], str(error).partition("\n")[0]
+                answer = (False, f"{type(error).__name__}: {text} ({at.filename}:{at.lineno})")
             connection.send(answer)
-
-
-def _one_line(error: Exception) -> str:
-    """The error in one line, with the place where it was raised."""
-    at, trace = "", error.__traceback__
-    while trace is not None:
-        at, trace = f"{trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}", trace.tb_next
-    return f"{type(error).__name__}: {str(error).partition(chr(10))[0]} ({at})"
 
 
 def results(processes: Sequence[Process], works: Sequence[bytes], seconds: float) -> list[Any]:

@@ -1,6 +1,6 @@
 """Collects and reports the outcomes of conformance tests, including those run by other processes."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import get_args
 
@@ -17,6 +17,7 @@ from .suite import DOES_NOT_APPLY, GUARANTEES, NOT_RUN, guarantee
 EXCUSES: dict[str, Outcome] = {NOT_RUN: "not run", DOES_NOT_APPLY: "does not apply"}
 
 OUTCOMES: dict[str, Outcome] = {"passed": "passed", "failed": "failed", "skipped": "not declared"}
+CERTIFYING = ("passed", "does not apply")
 OTHER_INVARIANTS = "other invariants"
 NEVER_COVERED = "Several real hosts, object stores, large models, adapters of frameworks, and speed"
 
@@ -51,10 +52,10 @@ class Recorder:
         if known is None or known.outcome == "passed" or report.when == "call":
             self._checks[report.nodeid] = _check(report, backend)
 
-    def _unmet(self, name: str) -> str:
-        """Summarise the tests of back end ``name`` that prevent its certification, or return "" if none."""
+    def _tally(self, name: str, without: Container[str] = ()) -> str:
+        """Count the tests of back end ``name`` by their outcomes, ``without`` some. Return "" for none."""
         checks = [check for check in self._checks.values() if check.backend == name]
-        counted = _counted([check for check in checks if check.outcome not in ("passed", "does not apply")])
+        counted = _counted([check for check in checks if check.outcome not in without])
         absent = self._tests[name] - len(checks)
         return ", ".join(filter(None, [counted, f"{absent} deselected or not reached" if absent > 0 else ""]))
 
@@ -75,7 +76,8 @@ class Recorder:
         for name, scope in self._scopes.items():
             parts = [scope] if scope and name not in self._subjects else []
             if given(self._config, "--certified"):
-                parts.insert(0, f"not certified ({unmet})" if (unmet := self._unmet(name)) else "certified")
+                unmet = self._tally(name, without=CERTIFYING)
+                parts.insert(0, f"not certified ({unmet})" if unmet else "certified")
             if parts:
                 lines.append(f"{name.rpartition(':')[2]}: {', '.join(parts)}")
         return lines + self._coverage()
@@ -91,27 +93,15 @@ class Recorder:
     def _coverage_of(self, name: str) -> str:
         checks = [check for check in self._checks.values() if check.backend == name]
         outcomes = {check.outcome for check in checks}
-        details = _counted(checks)
-        if (absent := self._tests[name] - len(checks)) > 0:
-            details = ", ".join(filter(None, [details, f"{absent} deselected or not reached"]))
+        details = self._tally(name)
         if outcomes & {"failed", "expected to fail"}:
             word = "FAILED"
         elif "passed" in outcomes:
-            word = "partly covered" if self._unmet(name) else "covered"
+            word = "partly covered" if self._tally(name, without=CERTIFYING) else "covered"
         else:
             word = "not covered"
             details = checks[0].example.removeprefix(NOT_RUN) if checks else details
         return f"{word:<15} {self._subjects[name]}: {details}"
-
-    @property
-    def results(self) -> Results:
-        certified = bool(given(self._config, "--certified"))
-        return Results(
-            list(self._backends.values()),
-            list(self._checks.values()),
-            certified,
-            versions=versions() | self._hardware,
-        )
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         """Print the outcomes for each tested guarantee and the verdicts, and write the report if asked to."""
@@ -121,8 +111,11 @@ class Recorder:
         for line in (*self._table(), *(verdicts := self._verdicts())):
             terminalreporter.write_line(line)
         if folder := given(self._config, "--conformance-report"):
+            certified = bool(given(self._config, "--certified"))
+            backends, checks = list(self._backends.values()), list(self._checks.values())
+            results = Results(backends, checks, certified, versions() | self._hardware)
             try:
-                terminalreporter.write_line(f"report: {write(self.results, folder, verdicts)}")
+                terminalreporter.write_line(f"report: {write(results, folder, verdicts)}")
             except (OSError, ImportError) as error:
                 terminalreporter.write_line(f"no report in {folder}: {error}", red=True)
 
@@ -134,14 +127,12 @@ def _check(report: pytest.TestReport, backend: Backend) -> Check:
         backend=backend.name,
         guarantee=getattr(report, "conformance_guarantee", None)
         or guarantee(report.nodeid.rpartition("::")[2]),
-        outcome="expected to fail" if expected else _outcome(report),
+        outcome="expected to fail"
+        if expected
+        else (report.skipped and excuse(report)) or OUTCOMES[report.outcome],
         seconds=round(report.duration, 3) if report.when == "call" else 0.0,
         example="" if report.passed else reason_of(report),
     )
-
-
-def _outcome(report: pytest.TestReport) -> Outcome:
-    return (excuse(report) if report.skipped else None) or OUTCOMES[report.outcome]
 
 
 def excuse(report: pytest.TestReport) -> Outcome | None:

@@ -18,7 +18,6 @@ whose name does not begin with "Test" (or pytest would run it by itself). Then
   which breaks if the test fails. Tests are never renamed, since users keep lists of their names.
 - A test that draws examples is marked ``randomised``, draws them from ``self.seed``, and can be called again
   with the same fixtures. ``conformance.examples.for_all`` does the drawing.
-- A new suite is added to ``NAMES`` of ``conformance.plugin``, so that its assertions are explained.
 
 ``tests/conformance`` has back ends that are each broken in one way. Each of them names the tests that it must
 fail.
@@ -27,7 +26,7 @@ fail.
 import re
 from collections.abc import Callable, Mapping
 from importlib import import_module
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
 import pytest
 
@@ -41,7 +40,7 @@ NOT_RUN: Final = "not run: "  # prefix of the reason of a skip that the environm
 DOES_NOT_APPLY: Final = "does not apply: "  # prefix for a capability that this kind of back end cannot have
 _NAMED = re.compile(r"test_g(\d+)_")
 POOL: Final = pytest.StashKey[Pool]()
-_Test = TypeVar("_Test", bound=Callable[..., Any])
+Requirements = tuple[Callable[[], str], ...]  # each returns what the machine lacks, or ""
 
 
 class Conformance:
@@ -60,6 +59,7 @@ class Conformance:
     SEAMS: ClassVar[tuple[type, ...]] = ()
     capabilities: ClassVar[frozenset[str]] = frozenset()
     does_not_apply: ClassVar[Mapping[str, str]] = {}
+    requires: ClassVar[Requirements] = ()
     seed: int = 0
 
     @pytest.fixture
@@ -71,7 +71,7 @@ class Conformance:
     def lacks(cls) -> str:
         """Return what this machine lacks to run the back end, such as "a GPU", or "" if nothing. If it lacks
         something, the tests are reported as not run, never as passed, also with --certified."""
-        return ""
+        return next(filter(None, (lacking() for lacking in cls.requires)), "")
 
     @classmethod
     def describe(cls) -> dict[str, Any]:
@@ -81,7 +81,7 @@ class Conformance:
         return {"name": f"{cls.__module__}:{cls.__qualname__}", "suite": suite, "capabilities": declared}
 
 
-def needs(*capabilities: str) -> Callable[[_Test], _Test]:
+def needs[Test: Callable[..., Any]](*capabilities: str) -> Callable[[Test], Test]:
     """Mark a test that only makes sense for back ends with all of ``capabilities``."""
     return pytest.mark.needs(*capabilities)
 

@@ -22,8 +22,8 @@ from conformance.crashtest.judge import Verdict
 from conformance.crashtest.run import Run
 from conformance.crashtest.servers import Servers
 from conformance.crashtest.session import CrashTest
-from conformance.whole_jobs.noise import NoisyKernels
 from fthsdp import Job
+from tests.jobs.campaign.noise import NoisyKernels
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -25,7 +25,11 @@ def lacks_compiler() -> str:
 
 def lacks_ftar() -> str:
     missing = backends.missing_modules("ftar")
-    return f"{missing[-1]} ({backends.INSTALL})" if missing else lacks_compiler()
+    if lacking := f"{missing[-1]} ({backends.INSTALL})" if missing else lacks_compiler():
+        return lacking
+    from ftruntime.ftar.device.kernels import INTERPRETED
+
+    return "compiled kernels (set TRITON_INTERPRET=0)" if INTERPRETED else ""
 
 
 def lacks_gpus(count: int = 1) -> str:

@@ -1,12 +1,15 @@
 """FTAR, its transport, and the libraries to which it falls back."""
 
 from collections.abc import Callable
+from functools import partial
+from typing import ClassVar
 
 import pytest
 import torch
 
 from conformance._shipped import machine
 from conformance.allreduce.rounding import RoundingConformance
+from conformance.suite import Requirements
 from conformance.wires import WireConformance
 from conformance.wires.suite import Make
 from ftruntime.ftar.library.collective import Collective, Nccl
@@ -37,10 +40,7 @@ class TestNccl(_AllReduce):
     """The all-reduce by NCCL, on GPUs."""
 
     device = "cuda"
-
-    @classmethod
-    def lacks(cls) -> str:
-        return machine.lacks_gpus(cls.members)
+    requires = (partial(machine.lacks_gpus, _AllReduce.members),)
 
     @pytest.fixture
     def join(self, monkeypatch: pytest.MonkeyPatch) -> Callable[..., AllReduce]:
@@ -62,14 +62,7 @@ class TestFtar(_AllReduce):
     """FTAR in host memory."""
 
     sums = "ftar"
-
-    @classmethod
-    def lacks(cls) -> str:
-        if missing := machine.lacks_ftar():
-            return missing
-        from ftruntime.ftar.device.kernels import INTERPRETED
-
-        return "compiled kernels (set TRITON_INTERPRET=0)" if INTERPRETED else ""
+    requires: ClassVar[Requirements] = (machine.lacks_ftar,)
 
 
 class TestFtarInPython(TestFtar):
@@ -87,36 +80,27 @@ class TestFtarInPython(TestFtar):
 class TestFtarOnRdma(TestFtar):
     """FTAR in host memory, through an RDMA NIC."""
 
-    @classmethod
-    def lacks(cls) -> str:
-        return super().lacks() or machine.lacks_rdma()
+    requires = (*TestFtar.requires, machine.lacks_rdma)
 
 
 class TestFtarOnGpu(TestFtar):
     """FTAR on a GPU."""
 
     device = "cuda:0"
-
-    @classmethod
-    def lacks(cls) -> str:
-        return machine.lacks_gpus() or super().lacks()
+    requires: ClassVar[Requirements] = (machine.lacks_gpus, *TestFtar.requires)
 
 
 @pytest.mark.usefixtures("only_rdma")
 class TestFtarOnGpuDirect(TestFtarOnGpu):
     """FTAR on a GPU, through an RDMA NIC."""
 
-    @classmethod
-    def lacks(cls) -> str:
-        return super().lacks() or machine.lacks_rdma(to_gpus=True)
+    requires = (*TestFtarOnGpu.requires, partial(machine.lacks_rdma, to_gpus=True))
 
 
 class TestNixlWire(WireConformance):
     """One-sided writes by nixl."""
 
-    @classmethod
-    def lacks(cls) -> str:
-        return machine.lacks_module("nixl", "fthsdp[rdma]")
+    requires: ClassVar[Requirements] = (partial(machine.lacks_module, "nixl", "fthsdp[rdma]"),)
 
     @pytest.fixture
     def make(self) -> Make:
@@ -128,6 +112,4 @@ class TestNixlWire(WireConformance):
 class TestNixlWireOnRdma(TestNixlWire):
     """One-sided writes by nixl, through an RDMA NIC."""
 
-    @classmethod
-    def lacks(cls) -> str:
-        return super().lacks() or machine.lacks_rdma()
+    requires = (*TestNixlWire.requires, machine.lacks_rdma)

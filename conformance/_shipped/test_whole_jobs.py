@@ -88,10 +88,7 @@ class TestJobOnMockGpus(WholeJobs):
     __test__ = bool(machine.lacks_gpus(2))
     ranks = tuple(count for count in (1, 2) if machine.lacks_gpus(count))  # those that the host cannot run
     mock_gpu = "h100:8"
-
-    @classmethod
-    def lacks(cls) -> str:
-        return machine.lacks_compiler()
+    requires = (machine.lacks_compiler,)
 
 
 class TestDryRun(ScaleConformance):
@@ -99,10 +96,7 @@ class TestDryRun(ScaleConformance):
 
     shape = JobShape(replicas=3, ranks_per_replica=32)
     examples = 1
-
-    @classmethod
-    def lacks(cls) -> str:
-        return machine.lacks_compiler()
+    requires = (machine.lacks_compiler,)
 
     @pytest.fixture
     def script(self) -> list[Path]:

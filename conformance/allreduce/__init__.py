@@ -1,7 +1,5 @@
 """The conformance suite for all-reduces across replicas: inherit from ``AllReduceConformance``."""
 
-from __future__ import annotations
-
 from .ring import Ring
 from .suite import AllReduceConformance
 

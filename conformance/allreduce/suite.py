@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import ClassVar, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 
 import psutil
 import pytest
@@ -57,6 +57,15 @@ class _DeviceEvent(threading.Event):
 
     query = threading.Event.is_set
     synchronize = threading.Event.wait
+
+
+def _with_short_timeout(test: Callable[[Any, Ring], None]) -> Callable[[Any, Join], None]:
+    """Give ``test`` its ring from ``_try_timeouts``. With ``functools.wraps``, pytest would give it one."""
+
+    def run(self: AllReduceConformance, join: Join) -> None:
+        self._try_timeouts(join, partial(test, self))
+
+    return run
 
 
 class AllReduceConformance(Conformance):
@@ -104,12 +113,16 @@ class AllReduceConformance(Conformance):
         if not self.sums:
             pytest.skip("only a fixture 'join' is given: set `sums` to the name by which a job loads it")
 
+    def _needs_timeout(self, ring: Ring) -> None:
+        if not _takes_timeout(ring.join):
+            self._needs_factory()
+
     def _ring(self, join: Callable[..., AllReduce], dtype: str = "float32", timeout_s: float = 0.0) -> Ring:
         if _takes_timeout(join):
             join = partial(join, timeout_s=timeout_s or max(self.patience_s, self.timeout_s))
         return Ring(join, self.members, dtype, self.device, timeout_s)
 
-    def _with_short_timeout(self, join: Join, test: Callable[[Ring], None]) -> None:
+    def _try_timeouts(self, join: Join, test: Callable[[Ring], None]) -> None:
         """Run ``test`` on a ring with a short timeout. A correct back end can time out on a busy machine, so
         a failed round is retried with longer timeouts, if ``join`` takes one. A wrong sum fails at once."""
         factors = LONGER if _takes_timeout(join) else LONGER[:1]
@@ -219,7 +232,7 @@ class AllReduceConformance(Conformance):
         ring.note(f"the sums of {busy} may be written only later (Summing.begins)")
         started = ring.start(requests)
         time.sleep(DELAY_S)
-        is_untouched = _is_stale(requests[busy])
+        is_untouched = all((buffer == STALE).all() for buffer in requests[busy].sums)
         event.set()
         found = ring.finish(started)
         hold(is_untouched, "sums are written only after Summing.begins", f"those of {busy} were before")
@@ -288,23 +301,8 @@ class AllReduceConformance(Conformance):
     def test_g11_a_round_ends_only_when_a_second_member_has_the_sums(self, ring: Ring) -> None:
         """No member may return from an all-reduce until two members have the result. Otherwise one crash
         could lose a committed step."""
-        for _ in range(20):
-            grads = ring.whole([0, 1], (300,))
-            requests, expected = ring.requests(grads), total(grads)
-            started = ring.start(requests)
-            wait(started.values(), BOUND_S, FIRST_COMPLETED)
-            lacking = [me for me, one in requests.items() if not ring.sums_in(one)[0].equal(expected[0])]
-            ring.expect(ring.finish(started), expected)
-            for me in lacking:
-                raise Broken("both members have the sums when the first returns", f"{me} had not")
-        for _ in range(10):
-            grads = ring.whole(self._everyone, (300, 7))
-            requests, expected = ring.requests(grads), total(grads)
-            started = ring.start(requests)
-            wait(started.values(), BOUND_S, FIRST_COMPLETED)
-            holders = _holders(ring, requests, expected)
-            ring.expect(ring.finish(started), expected)
-            hold(len(holders) > 1, "two members have the sums when the first returns", f"{len(holders)} had")
+        for numbers, lengths in 20 * [([0, 1], (300,))] + 10 * [(list(self._everyone), (300, 7))]:
+            _hold_second_member(ring, ring.whole(numbers, lengths))
 
     @pytest.mark.randomised
     def test_g6_a_member_may_stall_at_each_of_its_steps(self, ring: Ring) -> None:
@@ -319,18 +317,11 @@ class AllReduceConformance(Conformance):
         ring.profile(ring.ids[0], None)
         places = random.Random(self.seed).sample(list(seen.places), min(most, len(seen.places)))
         for number, place in enumerate(places):
-            slow, grads = ring.ids[number % self.members], ring.whole(self._everyone, lengths)
-            requests, expected = ring.requests(grads), total(grads)
+            slow = ring.ids[number % self.members]
             ring.note(f"{slow} stalls in line {place[1]} of {place[0]}")
             ring.profile(slow, Stalls(place))
-            started = ring.start(requests)
-            wait(started.values(), BOUND_S, FIRST_COMPLETED)
-            holders = _holders(ring, requests, expected)
-            ring.expect(ring.finish(started), expected)
+            _hold_second_member(ring, ring.whole(self._everyone, lengths))
             ring.profile(slow, None)
-            if len(holders) < 2:
-                promised = "two members have the sums when the first returns"
-                raise Broken(promised, f"{len(holders)} had", ring.history(), DURABILITY)
 
     # -- failures --------------------------------------------------------------------------------
 
@@ -342,13 +333,10 @@ class AllReduceConformance(Conformance):
             ring.restart(replica)
             ring.check(self._everyone, (100,))
 
-    def test_g8_a_member_may_be_late_by_the_patience_of_the_round(self, join: Join) -> None:
+    @_with_short_timeout
+    def test_g8_a_member_may_be_late_by_the_patience_of_the_round(self, ring: Ring) -> None:
         """The round must wait for a member that also trains the microbatches of a missing replica."""
-        if not _takes_timeout(join):
-            self._needs_factory()
-        self._with_short_timeout(join, self._late)
-
-    def _late(self, ring: Ring) -> None:
+        self._needs_timeout(ring)
         ring.check(self._everyone, (100,))
         grads = ring.whole(self._everyone, (100,))
         requests, late = ring.requests(grads, patience_s=BOUND_S), ring.ids[1]
@@ -360,13 +348,10 @@ class AllReduceConformance(Conformance):
         events.append(None)
         ring.expect(ring.finish(started), total(grads))
 
-    def test_g8_a_backward_pass_may_take_longer_than_the_timeout(self, join: Join) -> None:
+    @_with_short_timeout
+    def test_g8_a_backward_pass_may_take_longer_than_the_timeout(self, ring: Ring) -> None:
         """A round begins with its step. A member's timeouts start only once its own gradient is ready."""
-        if not _takes_timeout(join):
-            self._needs_factory()
-        self._with_short_timeout(join, self._computing)
-
-    def _computing(self, ring: Ring) -> None:
+        self._needs_timeout(ring)
         ring.check(self._everyone, (100,))
         grads = ring.whole(self._everyone, (100,))
         events: list[None] = []
@@ -397,11 +382,9 @@ class AllReduceConformance(Conformance):
             hold(not is_stuck, "a round ends once Summing.given_up returns True", "a member waits on")
             _all_failed(found)
 
-    def test_g6_a_round_that_failed_halfway_is_retried_with_the_same_gradients(self, join: Join) -> None:
+    @_with_short_timeout
+    def test_g6_a_round_that_failed_halfway_is_retried_with_the_same_gradients(self, ring: Ring) -> None:
         """The others retry without a late member, whose last bucket then arrives in the failed round."""
-        self._with_short_timeout(join, self._retried)
-
-    def _retried(self, ring: Ring) -> None:
         ring.check(self._everyone, (1000, 300, 7))
         grads, over, ends = ring.whole(self._everyone, (1000, 300, 7)), threading.Event(), threading.Event()
         failed, late = ring.requests(grads, given_up=over.is_set), ring.ids[1]
@@ -428,11 +411,9 @@ class AllReduceConformance(Conformance):
         ring.expect(found, total(grads))
         ring.check(self._everyone, (1000, 300, 7))
 
-    def test_g11_whenever_a_member_gives_up_no_member_has_wrong_sums(self, join: Join) -> None:
+    @_with_short_timeout
+    def test_g11_whenever_a_member_gives_up_no_member_has_wrong_sums(self, ring: Ring) -> None:
         """Some members may finish a round that fails for others, and the job may then commit their sums."""
-        self._with_short_timeout(join, self._given_up_at_any_time)
-
-    def _given_up_at_any_time(self, ring: Ring) -> None:
         for number, polls in enumerate(POLLS):
             self._resume(ring)
             grads, over = ring.whole(self._everyone, (1000, 7)), threading.Event()
@@ -466,11 +447,9 @@ class AllReduceConformance(Conformance):
         if len(done) < len(found):
             ring.check(self._everyone, (1000, 7))
 
-    def test_g10_a_member_may_have_died_before_the_others_meet_it(self, join: Join) -> None:
+    @_with_short_timeout
+    def test_g10_a_member_may_have_died_before_the_others_meet_it(self, ring: Ring) -> None:
         """Its card then leads nowhere, which is a Failure of the round, and must not end the others."""
-        self._with_short_timeout(join, self._never_met)
-
-    def _never_met(self, ring: Ring) -> None:
         ring.check(self._everyone, (100,))
         ring.restart(1)
         ring.end(1)
@@ -481,11 +460,9 @@ class AllReduceConformance(Conformance):
         ring.restart(1)
         ring.check(self._everyone, (100,))
 
-    def test_g10_a_round_that_is_given_up_ends_and_leaves_nothing(self, join: Join) -> None:
+    @_with_short_timeout
+    def test_g10_a_round_that_is_given_up_ends_and_leaves_nothing(self, ring: Ring) -> None:
         """When a round is abandoned because a member failed, data in flight must not reach the next sums."""
-        self._with_short_timeout(join, self._given_up)
-
-    def _given_up(self, ring: Ring) -> None:
         ring.check(self._everyone, (100,))
         deadline, asked = time.monotonic() + DELAY_S, threading.Event()
 
@@ -498,11 +475,9 @@ class AllReduceConformance(Conformance):
         ring.check([0, self.members - 1], (64,))
         ring.check(self._everyone, (50, 3))
 
-    def test_g9_nothing_is_written_after_a_round_has_failed(self, join: Join) -> None:
+    @_with_short_timeout
+    def test_g9_nothing_is_written_after_a_round_has_failed(self, ring: Ring) -> None:
         """A late member's data must not land in a failed round's buffers, which have been reused by then."""
-        self._with_short_timeout(join, self._written_late)
-
-    def _written_late(self, ring: Ring) -> None:
         ring.check([0, 1], (100,))
         requests, (early, late) = ring.requests(ring.whole([0, 1], (100,))), ring.ids[:2]
         events: list[None] = []
@@ -521,10 +496,8 @@ class AllReduceConformance(Conformance):
         ring.check([0, 1], (100,))
 
     @needs("names")
-    def test_g10_who_does_not_come_is_named(self, join: Join) -> None:
-        self._with_short_timeout(join, self._absent)
-
-    def _absent(self, ring: Ring) -> None:
+    @_with_short_timeout
+    def test_g10_who_does_not_come_is_named(self, ring: Ring) -> None:
         ring.check(self._everyone, (100,))
         for report in _all_failed(ring.reduce(ring.whole(self._everyone, (100,)), absent=[ring.ids[1]])):
             if (report.error_class, report.accused) != (ErrorClass.PEER_LOST, (1,)):
@@ -535,7 +508,7 @@ class AllReduceConformance(Conformance):
     def test_g10_the_others_go_on_when_a_process_is_killed(self, join: Join, other_processes: Pool) -> None:
         """Kill the first member, on which back ends often depend, between two buckets of a round."""
         self._needs_factory()
-        self._with_short_timeout(join, partial(self._killed, other_processes))
+        self._try_timeouts(join, partial(self._killed, other_processes))
 
     def _killed(self, other_processes: Pool, ring: Ring) -> None:
         with other_processes.some(1, [__name__]) as (process,):
@@ -609,10 +582,8 @@ class AllReduceConformance(Conformance):
         before, after = rounds(4), rounds(16)
         hold(after <= before + self.members, f"about {before} open descriptors", f"{after}, 16 rounds later")
 
-    def test_g12_failed_rounds_leave_no_descriptors(self, join: Join) -> None:
-        self._with_short_timeout(join, self._failed_often)
-
-    def _failed_often(self, ring: Ring) -> None:
+    @_with_short_timeout
+    def test_g12_failed_rounds_leave_no_descriptors(self, ring: Ring) -> None:
         def fail() -> None:
             deadline = time.monotonic() + DELAY_S / 4
             grads = ring.whole(self._everyone, (20,))
@@ -642,8 +613,16 @@ class AllReduceConformance(Conformance):
             gc.collect()
 
 
-def _is_stale(request: Summing) -> bool:
-    return all(bool((buffer == STALE).all()) for buffer in request.sums)
+def _hold_second_member(ring: Ring, grads: dict[MemberId, Sums]) -> None:
+    """Run a round, and raise Broken unless its sums are right, and at two members when the first returns."""
+    requests, expected = ring.requests(grads), total(grads)
+    started = ring.start(requests)
+    wait(started.values(), BOUND_S, FIRST_COMPLETED)
+    holders = _holders(ring, requests, expected)
+    ring.expect(ring.finish(started), expected)
+    if len(holders) < 2:
+        promised = "two members have the sums when the first returns"
+        raise Broken(promised, f"{len(holders)} had", ring.history(), DURABILITY)
 
 
 def _hold_not_whole(ring: Ring, lacking: Iterable[MemberId]) -> None:
@@ -673,11 +652,8 @@ def _as_a_job(
     from ftruntime.ftar.backends import chosen
     from ftruntime.ftar.library.collective import Collective
 
-    ftar, timeouts = (
-        Ftar(sums=sums, chunk_bytes=4096, slots=4, wire_dtype=wire_dtype),
-        Timeouts(chunk=timeout_s),
-    )
-    config = JobConfig(replicas=members, ranks_per_replica=1, ftar=ftar, timeouts=timeouts)
+    ftar = Ftar(sums=sums, chunk_bytes=4096, slots=4, wire_dtype=wire_dtype)
+    config = JobConfig(replicas=members, ranks_per_replica=1, ftar=ftar, timeouts=Timeouts(chunk=timeout_s))
     try:
         back_end = chosen(config, dtype, "127.0.0.1", device)(me)
     except ConfigError as error:

@@ -25,13 +25,6 @@ PACKAGE: Final = "campaign"  # a copy, so that the runtime takes it for a user's
 PATIENCE_S: Final = 30.0
 LAST_SAVE_S: Final = 50.0  # for which each replica tries to save the last step on a full disk
 REFUSAL: Final = re.compile("is not admitted|computes? other gradients")
-# What rightly fails with a habit.
-EXPECTED: Final[dict[str, tuple[Aspect, ...]]] = {
-    "edited_rate": (Aspect.END,),  # the edited replica is refused
-    "new_rate": (*PARTS.values(), Aspect.RATES),
-    "unsaved": tuple(PARTS.values()),
-    "break": (Aspect.OPERATOR,),  # the job has not ended, so its status is "dead"
-}
 
 
 def false_refusals(run: Run) -> list[Finding]:
@@ -41,14 +34,11 @@ def false_refusals(run: Run) -> list[Finding]:
     return [Finding(Aspect.END, None, line) for line in lines if REFUSAL.search(line)][:1]
 
 
-def _is_of_the_scheduler(finding: Finding) -> bool:
-    names = finding.names
-    return finding.aspect is Aspect.OTHER and bool(names) and all(re.search("_lrs?$", name) for name in names)
-
-
 class Trial(CrashTest):
     """Tests the job of ``recipe`` in the empty ``folder``. If it is for GPUs, it gets the ``mock_gpu``, or
     else the host's. ``launcher`` is as in ``CrashTestJob``."""
+
+    script = "train"  # the module of ``PACKAGE`` that the job runs
 
     def __init__(
         self,
@@ -65,7 +55,7 @@ class Trial(CrashTest):
         shape = ["--replicas", str(recipe.replicas), "--ranks", str(recipe.ranks)]
         shape += ["--on-gpu-loss", "shrink"] if recipe.shrinks else []
         job = CrashTestJob(
-            command=("fthsdp", "launch", *shape, "--", "-m", f"{PACKAGE}.train", recipe.as_json()),
+            command=("fthsdp", "launch", *shape, "--", "-m", f"{PACKAGE}.{self.script}", recipe.as_json()),
             patience_s=PATIENCE_S + LAST_SAVE_S * recipe.replicas,
             folder=folder,
             mock_gpu=mock_gpu if recipe.cluster == "gpu" else "",
@@ -88,15 +78,7 @@ class Trial(CrashTest):
         """Add what is known about this job: the plain loop's numbers, its samples, and its last save."""
         verdict = super().judge_run(run)
         history = history_of(run.records)
-        expected = [aspect for habit in self.recipe.words("habit") for aspect in EXPECTED.get(habit, ())]
-        if self.recipe.edits and run.submissions[1:]:  # only the plain loop knows what an edit changes
-            expected += [*PARTS.values(), Aspect.RATES, Aspect.SAMPLES, Aspect.AVERAGES]
-        verdict.findings = [finding for finding in verdict.findings if finding.aspect not in expected]
-        if self.recipe.has("edited_rate"):
-            # If the edited replica is the first of a later submission, its rate is announced and applies.
-            verdict.findings = [each for each in verdict.findings if not _is_of_the_scheduler(each)]
-        else:
-            verdict.findings += false_refusals(run)
+        verdict.findings = self._unexpected(run, verdict.findings + false_refusals(run))
         if verdict.findings or not (self._is_right_undisturbed and history.steps):
             return verdict
         verdict.findings = self._miscounted(run, history)
@@ -113,6 +95,13 @@ class Trial(CrashTest):
                 verdict.findings = compare_samples(self.recipe, history)
         verdict.findings += [] if why_unfinished(run) else self._bad_ending(run, len(history.steps))
         return verdict
+
+    def _unexpected(self, run: Run, findings: list[Finding]) -> list[Finding]:
+        """Return those ``findings`` that the recipe does not explain."""
+        expected = [*PARTS.values(), Aspect.RATES] if self.recipe.has("new_rate") else []
+        if self.recipe.edits and run.submissions[1:]:  # only the plain loop knows what an edit changes
+            expected += [*PARTS.values(), Aspect.RATES, Aspect.SAMPLES, Aspect.AVERAGES]
+        return [finding for finding in findings if finding.aspect not in expected]
 
     def _is_repeatable(self, run: Run) -> bool:
         """Return whether the plain loop must get the numbers of ``run``."""

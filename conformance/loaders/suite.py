@@ -13,7 +13,6 @@ end of an epoch too, give data whose shards have fewer batches than the class at
 """
 
 import random
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,8 +21,7 @@ from typing import Any, ClassVar, Final
 import pytest
 
 from conformance.broken import Broken, Misuse, cut, hold
-from conformance.processes import Unsendable, packed
-from conformance.samples.remote import read_elsewhere, resolved
+from conformance.samples.remote import packed_reading, read_elsewhere
 from conformance.suite import Conformance, needs
 from ftruntime.train.feeds import Sharded
 from ftruntime.train.feeds.bookmarks import Bookmarks
@@ -162,15 +160,8 @@ class LoaderConformance(Conformance):
 
     def test_g5_another_process_reads_the_same(self, make: Callable[[], Any], tmp_path: Path) -> None:
         """Compare with a process that has another rank, replica, hash seed and working directory."""
-        expected, folder = read_all(make, self.shards, self.batches), tmp_path / "elsewhere"
-        folder.mkdir()
-        if self.maker:
-            resolved(self.maker)
-        arguments = (self.maker or make, self.shards, self.batches)
-        try:
-            work = packed(read_all, arguments, sys.modules.get(type(self).__module__))
-        except Unsendable as error:
-            raise Misuse(f"'make' cannot be pickled ({error}): set maker = 'MODULE:NAME'") from None
-        found, history = read_elsewhere(work, expected, str(folder), [__name__])
+        expected = read_all(make, self.shards, self.batches)
+        work = packed_reading(self, read_all, make, self.shards, self.batches)
+        found, history = read_elsewhere(work, expected, tmp_path, [__name__])
         for (which, before), (_, now) in zip(expected, found, strict=True):
             hold(before == now, f"{which} is the same in every process", "another batch", history)

@@ -2,17 +2,19 @@
 
 import os
 import pkgutil
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from conformance.broken import Broken, Misuse
-from conformance.processes import Process, ProcessFailed, results
+from conformance.processes import Process, ProcessFailed, Unsendable, packed, results
 from ftruntime.data import SampleId
 
 from .dataset import as_source
-from .reads import changed, sample
+from .reads import sample
 
 READ_S: Final = 40.0
 FOLDER: Final = "PWD"
@@ -31,22 +33,22 @@ def read_all(make: Callable[[], Any] | str, wanted: Sequence[SampleId]) -> list[
     return [sample(source, *one) for one in wanted]
 
 
-def hold_same_elsewhere(
-    work: bytes, wanted: Sequence[SampleId], expected: list[bytes], folder: str, preload: Sequence[str] = ()
-) -> None:
-    """Run ``work``, a pickled call that reads the samples ``wanted``, in a process set up as another rank.
-    Raise Broken unless it returns ``expected``."""
-    found, history = read_elsewhere(work, expected, folder, preload)
-    for at, before, now in zip(wanted, expected, found, strict=True):
-        if before != now:
-            raise changed(at, before, now, history)
+def packed_reading(suite: Any, read_all: Callable[..., Any], make: Callable[[], Any], *more: Any) -> bytes:
+    """Pickle ``read_all(make, *more)``, with the ``maker`` of the test class if it has one. Raises Misuse."""
+    if suite.maker:
+        resolved(suite.maker)
+    try:
+        return packed(read_all, (suite.maker or make, *more), sys.modules.get(type(suite).__module__))
+    except Unsendable as error:
+        raise Misuse(f"'make' cannot be pickled ({error}): set maker = 'MODULE:NAME'") from None
 
 
 def read_elsewhere(
-    work: bytes, expected: list[Any], folder: str, preload: Sequence[str]
+    work: bytes, expected: list[Any], tmp_path: Path, preload: Sequence[str]
 ) -> tuple[list[Any], list[str]]:
     """Run ``work`` in a process set up as another rank. Return its result and, if that is not ``expected``,
     lines that name the setting which causes the difference. Raises Broken if it fails there."""
+    (folder := tmp_path / "elsewhere").mkdir()
     read = partial(_read, work, preload)
     hash_seed = "3" if os.environ.get("PYTHONHASHSEED") == "2" else "2"
     differences = [
@@ -58,7 +60,7 @@ def read_elsewhere(
             "FTHSDP_LIFE": "1",
             "TORCHELASTIC_RESTART_COUNT": "1",
         },
-        {FOLDER: folder},
+        {FOLDER: str(folder)},
     ]
     found = read({name: value for one in differences for name, value in one.items()})
     if found == expected:

@@ -22,13 +22,12 @@ from typing import Any, ClassVar, Final
 import pytest
 
 from conformance.broken import Misuse, hold
-from conformance.processes import Unsendable, packed
 from conformance.suite import Conformance, needs
 from ftruntime.data import SampleId, SampleSource
 
 from .dataset import DatasetSource, as_source
 from .reads import STREAMS, Make, Read, changed, hold_consistent, of_a_job, sample
-from .remote import hold_same_elsewhere, read_all, resolved
+from .remote import packed_reading, read_all, read_elsewhere
 
 FAR: Final = 10**9
 STARTS: Final = (0, *(10**power for power in range(1, 10)), 2**31 - 2, 2**32 - 2)  # in many epochs
@@ -101,24 +100,23 @@ class SampleSourceConformance(Conformance):
             readers, found = "2 forked DataLoader workers", source.read_in_workers(wanted)
         else:
             readers, found = "4 threads", _read_on_threads(source, wanted)
-        for at, before, now in zip(wanted, expected, found, strict=True):
-            if before != now:
-                raise changed(at, before, now, ["one thread reads it", f"{readers} read at once"])
+        _hold_same(wanted, expected, found, ["one thread reads it", f"{readers} read at once"])
 
     @needs("importable")
     def test_g5_another_process_reads_the_same(self, make: Callable[[], Any], tmp_path: Path) -> None:
         """Compare with a process that has another rank, replica, hash seed and working directory."""
-        wanted, folder = _spread(), tmp_path / "elsewhere"
-        folder.mkdir()
-        if self.maker:
-            resolved(self.maker)
-        try:
-            work = packed(read_all, (self.maker or make, wanted), sys.modules.get(type(self).__module__))
-        except Unsendable as error:
-            raise Misuse(f"'make' cannot be pickled ({error}): set maker = 'MODULE:NAME'") from None
+        wanted = _spread()
+        work = packed_reading(self, read_all, make, wanted)
         needs_torch = isinstance(as_source(make()), DatasetSource)
         preload = [__name__, "ftruntime.train.feeds"] if needs_torch else [__name__]
-        hold_same_elsewhere(work, wanted, read_all(make, wanted), str(folder), preload)
+        expected = read_all(make, wanted)
+        _hold_same(wanted, expected, *read_elsewhere(work, expected, tmp_path, preload))
+
+
+def _hold_same(wanted: list[SampleId], expected: list[bytes], found: list[bytes], history: list[str]) -> None:
+    for at, before, now in zip(wanted, expected, found, strict=True):
+        if before != now:
+            raise changed(at, before, now, history)
 
 
 def _spread() -> list[SampleId]:

@@ -1,7 +1,5 @@
 """The conformance suite for consensus stores: inherit from ``ConsensusStoreConformance``."""
 
-from __future__ import annotations
-
 from .member import Member, Place, Served
 from .relay import Relay
 from .suite import ConsensusStoreConformance

@@ -28,12 +28,8 @@ def line(value: Any) -> str:
         case s.Expire(member):
             return f"end the lease of {member}"
         case s.View(stands, records, leased):
-            parts = [
-                head(stands),
-                several("record", map(record, records)),
-                several("lease", map(str, leased)),
-            ]
-            return "; ".join(parts)
+            lists = several("record", map(record, records)), several("lease", map(str, leased))
+            return "; ".join((head(stands), *lists))
         case s.CasDone(taken, stands):
             return f"{'taken' if taken else 'refused'}, and {head(stands)} stands"
         case s.PutDone(fenced) | s.Renewed(fenced):

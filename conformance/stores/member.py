@@ -225,9 +225,6 @@ class Place:
     def members(self, count: int) -> list[Member]:
         return [self.member() for _ in range(count)]
 
-    def restart(self) -> None:
-        self.served.restart()
-
     def history(self) -> list[str]:
         """The last requests with their answers."""
         numbers = {id(member): number for number, member in enumerate(self._members)}

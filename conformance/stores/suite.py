@@ -29,7 +29,7 @@ from typing import Any, ClassVar, Final
 import pytest
 
 from conformance.broken import Broken, Misuse, cut, difference, hold
-from conformance.processes import Pool, Process, ProcessFailed, Unsendable, packed, results
+from conformance.processes import Pool, ProcessFailed, Unsendable, packed, results
 from conformance.suite import NOT_RUN, RUN_AGAIN, Conformance, needs
 from ftruntime.observe import Report
 from ftruntime.protocol import store as s
@@ -115,10 +115,11 @@ class ConsensusStoreConformance(Conformance):
     def _restart(self, place: Place) -> None:
         """Restart the store and, if it has a TCP endpoint, check that this broke an open connection."""
         if "relayed" not in self.capabilities:
-            return place.restart()
+            place.served.restart()
+            return
         at = place.served.endpoint
         with socket.create_connection((at.host, at.port), 10.0) as before:
-            place.restart()
+            place.served.restart()
             before.settimeout(10.0)
             try:
                 while before.recv(4096):
@@ -300,7 +301,7 @@ class ConsensusStoreConformance(Conformance):
         member, lease = place.member(), MemberId(0, 1)
         member.ask(s.Renew(lease, 1.0))
         member.heard([s.LeaseChanged(lease, True)])
-        place.restart()
+        place.served.restart()
         member.heard([s.LeaseChanged(lease, False)])
 
     def test_g8_a_lease_that_is_renewed_does_not_end(self, place: Place) -> None:
@@ -554,7 +555,14 @@ class ConsensusStoreConformance(Conformance):
         with pool.some(1, preload) as (writer,):
             if results([writer], [work], self.patience_s)[0].head is None:
                 self._is_alone()
-            return _until_killed(writer, self.patience_s, head, turn, kill_at)
+            try:
+                traced: Traced = writer.call(self.patience_s, write_turn, head, turn, kill_at)
+            except ProcessFailed:
+                if writer.lives:  # it has raised an error
+                    raise
+                return None
+            writer.kill()
+            return traced
 
     @needs("durable")
     def test_g7_who_watched_through_a_restart_misses_nothing(self, place: Place) -> None:
@@ -563,7 +571,7 @@ class ConsensusStoreConformance(Conformance):
         member.ask(cas(None, first))
         member.ask(s.Renew(MemberId(0, 1), TTL))
         watcher.heard([s.HeadChanged(first), s.LeaseChanged(MemberId(0, 1), True)])
-        place.restart()
+        place.served.restart()
         fresh = place.member()
         equal(fresh.ask(cas(first, second)), s.CasDone(True, second))
         fresh.ask(s.Expire(MemberId(0, 1)))
@@ -574,7 +582,7 @@ class ConsensusStoreConformance(Conformance):
     def test_g7_a_member_comes_back_to_a_store_that_was_killed(self, place: Place) -> None:
         member, (first, second) = place.member(), heads(2)
         equal(member.ask(cas(None, first)), s.CasDone(True, first))
-        place.restart()
+        place.served.restart()
         member.until(lambda: member.client.up, "a new connection")
         equal(member.insist(cas(first, second)).head, second)
 
@@ -583,10 +591,8 @@ class ConsensusStoreConformance(Conformance):
     @needs("seats")
     def test_g9_a_later_life_of_a_rank_takes_its_seat(self, place: Place) -> None:
         old, new, other = place.members(3)
-        late, early = (
-            RankEndpoint(0, 1, 1, Endpoint("::1", 5)),
-            RankEndpoint(0, 1, 0, Endpoint("127.0.0.1", 4)),
-        )
+        late = RankEndpoint(0, 1, 1, Endpoint("::1", 5))
+        early = RankEndpoint(0, 1, 0, Endpoint("127.0.0.1", 4))
         new.client.announce(late)
         other.until(lambda: late in other.seats, "the seat")
         old.client.announce(early)
@@ -622,7 +628,7 @@ class ConsensusStoreConformance(Conformance):
         member, seat = place.member(), RankEndpoint(0, 0, 1, Endpoint("127.0.0.1", 1))
         member.client.announce(seat)
         member.until(lambda: seat in member.seats, "the seat")
-        place.restart()
+        place.served.restart()
         newcomer = place.member()
         newcomer.until(lambda: seat in newcomer.seats, "the seat from before the restart")
 
@@ -655,24 +661,13 @@ def _hold_on_loop(member: Member) -> None:
     hold(not others, "callbacks are passed to loop.call", f"they were called on {', '.join(others)}")
 
 
-def _until_killed(writer: Process, patience_s: float, *arguments: Any) -> Traced | None:
-    try:
-        traced: Traced = writer.call(patience_s, write_turn, *arguments)
-    except ProcessFailed:
-        if writer.lives:  # it has raised an error
-            raise
-        return None
-    writer.kill()
-    return traced
-
-
 def _killed_in_a_burst(place: Place, round: int) -> None:
     """Kill the store while writes wait, and check that it keeps each that it has answered or told of."""
     member = place.member()
     records = [record(replica, 50, round) for replica in range(1, PENDING // 3)]
     calls = [member.send(s.Put(one)) for one in records]
     member.answer(calls[10 * round])
-    place.restart()
+    place.served.restart()
     member.wait(0.1)
     answered = (one for one, call in zip(records, calls, strict=True) if call in member.answers)
     confirmed = [*answered, *(one for one in records if s.RecordChanged(one) in member.changes)]

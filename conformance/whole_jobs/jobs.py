@@ -15,21 +15,15 @@ FEW: Final = 101  # samples; a prime, so that steps span epochs and the last bat
 FEWER: Final = 37  # so that each fault of a brief job comes in another epoch
 OUTAGE: Final = {"timeouts": {"chunk": 2.0}}  # a job with this timeout also loses its network
 TAKEOVER: Final = {"max_stream_lag": 4}  # survivors soon train the streams of a replica that is away
+USUAL: Final[dict[str, Any]] = {"save_every": SAVE_EVERY, "accumulation": 2, "samples": FEW}
 
 
 def _job(data: str, batch: str, habit: str, **more: Any) -> Recipe:
-    usual: dict[str, Any] = {"steps": STEPS, "save_every": SAVE_EVERY, "accumulation": 2, "cluster": "gpu"}
-    return Recipe(data=data, batch=batch, habit=habit, replicas=3, **usual | more)
+    return Recipe(data=data, batch=batch, habit=habit, replicas=3, steps=STEPS, **USUAL | more)
 
 
 def _brief(data: str, habit: str, **more: Any) -> Recipe:
-    usual: dict[str, Any] = {
-        "steps": BRIEF_STEPS,
-        "save_every": SAVE_EVERY,
-        "accumulation": 2,
-        "samples": FEWER,
-    }
-    return Recipe(data=data, habit=habit, **usual | more)
+    return Recipe(data=data, habit=habit, steps=BRIEF_STEPS, **USUAL | ({"samples": FEWER} | more))
 
 
 JOBS: Final = {
@@ -40,9 +34,7 @@ JOBS: Final = {
         model="buffers unlisted tied clamped",
         schedule="chained",
         max_norm=0.5,
-        samples=FEW,
         epochs=5,
-        cluster="local",
         audit=True,
         config={"lr_scaling": "linear", "compare_every": 2},
     ),
@@ -53,8 +45,8 @@ JOBS: Final = {
         model="buffers unused balanced",
         optimizer="grouped",
         schedule="function",
-        samples=FEW,
         config={"catch_up": {"mode": "tap"}, "milestone_every": 12, "compare_every": 4},
+        cluster="gpu",
     ),
     "scaler": _job(
         "carrying augmented",
@@ -64,8 +56,8 @@ JOBS: Final = {
         schedule="plateau",
         max_norm=0.5,
         offload=True,
-        samples=FEW,
         config=OUTAGE,
+        cluster="gpu",
     ),
     "losses": _job(
         "weighted repeated augmented",
@@ -73,8 +65,8 @@ JOBS: Final = {
         "state metrics losses",
         optimizer="two",
         schedule="scheduler",
-        samples=FEW,
         sums="nccl",
+        cluster="gpu",
     ),
     "stream": _job(
         "iterable workers augmented",
@@ -82,8 +74,6 @@ JOBS: Final = {
         "state overflow new_settings",
         model="batch_norm",
         optimizer="masters",
-        cluster="local",
-        samples=FEW,
         config={"divisor": "replicas", "max_skipped": 2, **TAKEOVER},
     ),
     "bookmarks": _job(
@@ -92,11 +82,18 @@ JOBS: Final = {
         "brief_swap metrics unseeded",
         model="buffers unlisted frozen",
         optimizer="counting",
-        samples=FEW,
         config={"gradient_retention": "none"},
+        cluster="gpu",
     ),
     "bfloat16": _job(
-        "drawn augmented", "constant", "metrics", optimizer="sgd", numerics="bfloat16", schedule="function"
+        "drawn augmented",
+        "constant",
+        "metrics",
+        optimizer="sgd",
+        numerics="bfloat16",
+        schedule="function",
+        samples=MANY_SAMPLES,
+        cluster="gpu",
     ),
     "source": _job(
         "source",
@@ -107,6 +104,8 @@ JOBS: Final = {
         accumulation=1,
         max_norm=0.5,
         config={"ftar": {"wire_dtype": "bfloat16"}, "lr_scaling": "none", **TAKEOVER},
+        samples=MANY_SAMPLES,
+        cluster="gpu",
     ),
     "split_sampler": _job(
         "split augmented",
@@ -116,8 +115,8 @@ JOBS: Final = {
         layout="fsdp",
         accumulation=1,
         max_norm=0.5,
-        samples=FEW,
         epochs=5,
+        cluster="gpu",
     ),
     "split_stream": _job(
         "split_stream",
@@ -125,9 +124,7 @@ JOBS: Final = {
         "apart cold",
         model="unused",
         layout="copies",
-        cluster="local",
         accumulation=1,
-        samples=FEW,
         config=TAKEOVER,
     ),
     "uneven_shards": _job(
@@ -137,8 +134,6 @@ JOBS: Final = {
         model="buffers",
         optimizer="from_gradient",
         schedule="chained",
-        cluster="local",
-        samples=FEW,
         audit=True,
         config={"streams": 4, **TAKEOVER},
     ),
@@ -148,8 +143,6 @@ JOBS: Final = {
         "state metrics shares",
         model="buffers unused balanced clamped",
         optimizer="from_one",
-        cluster="local",
-        samples=FEW,
         config={"not_finite": "exclude", "on_unreadable": "skip", "catch_up": {"mode": "zeros"}, **OUTAGE},
     ),
     "own_gradients": _job(
@@ -157,8 +150,6 @@ JOBS: Final = {
         "constant",
         "own_gradients apart",
         schedule="chained",
-        cluster="local",
-        samples=FEW,
         config={"catch_up": {"window": 3}, "duplicate_every": 3},
     ),
     "bytes": _job(
@@ -168,25 +159,21 @@ JOBS: Final = {
         model="unused",
         schedule="scheduler",
         accumulation=1,
-        cluster="local",
         audit=True,
         config={"recompute_every": 3, "gradient_retention": "host"},
+        samples=MANY_SAMPLES,
     ),
     "stateful_stream": _job(
         "stateful_stream augmented",
         "constant",
         "metrics average losses",
         schedule="one_cycle",
-        cluster="local",
         accumulation=3,
-        samples=FEW,
         offload=True,
     ),
-    "tensor_parallel": _job(
-        "restarting", "constant", "early_stop", layout="tp", cluster="local", max_norm=0.5, samples=FEW
-    ),
+    "tensor_parallel": _job("restarting", "constant", "early_stop", layout="tp", max_norm=0.5),
     "pipeline": _job(
-        "list", "elastic", "none", layout="pp", cluster="local", accumulation=1, config=TAKEOVER
+        "list", "elastic", "none", layout="pp", accumulation=1, config=TAKEOVER, samples=MANY_SAMPLES
     ),
     "edited": _job(
         "shuffled",
@@ -194,13 +181,9 @@ JOBS: Final = {
         "state new_rate new_batch",
         model="buffers unlisted",
         schedule="scheduler",
-        cluster="local",
-        samples=FEW,
         epochs=3,
     ),
-    "shrinking": _job(
-        "distributed", "constant", "none", layout="shrink", cluster="local", max_norm=0.5, samples=FEW
-    ),
+    "shrinking": _job("distributed", "constant", "none", layout="shrink", max_norm=0.5),
     "alone": _brief(
         "global workers augmented",
         "apart metrics scaler overflow before",

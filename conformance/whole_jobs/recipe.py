@@ -47,34 +47,13 @@ LAYOUTS: Final = {  # the ranks of a replica, and how many of them have samples 
     "fsdp_tp": (4, 2),
 }
 CLUSTERS: Final = ("local", "gpu", "warm", "nodes", "spare", "etcd", "torchrun", "none")
-CHANGES: Final = (
-    "unseeded",
-    "new_settings",
-    "new_rate",
-    "new_batch",
-)  # habits that show only in a second submission
-SIMPLE: Final = ("losses", "own_gradients")  # habits that go with a plain model and optimizer
 EARLY_ENDS: Final = ("early_stop", "break")
 HABITS: Final = (
-    *(
-        "none",
-        "state",
-        "average",
-        "swap",
-        "brief_swap",
-        "metrics",
-        "shares",
-        "before",
-        "values_bytes",
-        "scaler",
-        "overflow",
-        "cold",
-    ),
-    *(*EARLY_ENDS, *SIMPLE, *CHANGES, "edited_rate", "unsaved"),
-    *("apart", "small", "new_object", "sent_back", "corrupted", "second_pass", "reads"),
+    *("none", "state", "apart", "average", "brief_swap", "metrics", "shares", "before", "values_bytes"),
+    *("scaler", "overflow", "cold", "small", "second_pass", "reads", "losses", "own_gradients", *EARLY_ENDS),
+    *("unseeded", "new_settings", "new_rate", "new_batch", "new_object", "sent_back", "corrupted"),
+    *("swap", "edited_rate", "unsaved"),  # of the campaign
 )
-# Triton's interpreter must be chosen before torch is imported, so it needs the cluster ``warm``.
-INTERPRETED: Final = "ftar_interpreted"
 CHOICES: Final = {
     "model": MODELS,
     "optimizer": OPTIMIZERS,
@@ -83,7 +62,7 @@ CHOICES: Final = {
     "cluster": CLUSTERS,
     "habit": HABITS,
     "schedule": ("constant", "function", "scheduler", "chained", "plateau", "one_cycle"),
-    "sums": ("ring", "nccl", "ftar", "ftar_in_python", INTERPRETED),
+    "sums": ("ring", "nccl", "ftar", "ftar_in_python", "ftar_interpreted"),
     "numerics": ("exact", "dropout", "bfloat16", "noise"),
 }
 SEVERAL_WORDS: Final = ("model", "data", "habit", "numerics")  # no two of these fields share a word
@@ -95,16 +74,15 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     layout:   of a replica
     cluster:  ``local`` is a plain launch on CPUs, and ``gpu`` one on GPUs or mock GPUs. Only the campaign has
               the others (``tests/jobs/campaign/cluster.py``)
-    habit:    ``swap`` evaluates with the averaged weights in ``job.pause()``, at length while a replica is
-              away. With ``brief_swap`` all replicas do, in a few steps. ``metrics`` logs values, and
-              ``shares`` shares some. ``losses`` has two named ones, ``overflow`` makes some gradients
-              infinite, and ``cold`` has no warm-up. ``unseeded`` initialises differently after a restart.
-              ``new_settings``, ``new_rate`` and ``new_batch`` are changed for the second submission, and
-              ``edited_rate`` for one replica's restart. ``early_stop`` ends the job, and with ``break`` all
-              replicas leave their loops. ``own_gradients`` hands its gradients to a ``Job``, and ``unsaved``
-              has state that a restart resets (``unsaved.py``). ``small`` keeps the thresholds of ``sizes.py``
-              as they are shipped. ``sent_back`` and ``corrupted`` choose faults (``faults.py``).
-              ``second_pass`` sometimes runs backward twice, and ``reads`` fetches states by one-sided reads
+    habit:    with ``brief_swap`` all replicas evaluate with the averaged weights in ``job.pause()``, in a few
+              steps. ``metrics`` logs values, and ``shares`` shares some. ``losses`` has two named ones,
+              ``overflow`` makes some gradients infinite, and ``cold`` has no warm-up. ``unseeded``
+              initialises differently after a restart. ``new_settings``, ``new_rate`` and ``new_batch`` are
+              changed for the second submission. ``early_stop`` ends the job, and with ``break`` all replicas
+              leave their loops. ``own_gradients`` hands its gradients to a ``Job``. ``small`` keeps the
+              thresholds of ``sizes.py`` as they are shipped. ``sent_back`` and ``corrupted`` choose faults
+              (``faults.py``). ``second_pass`` sometimes runs backward twice, and ``reads`` fetches states by
+              one-sided reads. Only the campaign has the others (``tests/jobs/campaign/script.py``)
     sums:     the all-reduce; ``ring`` stands for the default, which is FTAR on GPUs
     hasty:    its timeouts are short enough for a test to wait for them
     numerics: ``dropout``, autocast to ``bfloat16``, or ``noise`` in the last bits of every kernel's result.
@@ -171,10 +149,6 @@ class Recipe(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     @property
     def shrinks(self) -> bool:
         return self.layout.startswith("shrink")
-
-    @property
-    def has_nodes(self) -> bool:
-        return self.cluster in ("nodes", "spare")
 
     def microbatches(self, step: int, submission: int) -> int:
         """Return how many microbatches a rank trains in ``step`` while no replica is away."""

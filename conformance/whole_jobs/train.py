@@ -6,8 +6,7 @@ fthsdp launch ... -- -m campaign.train RECIPE
 import os
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Final
 
@@ -24,15 +23,12 @@ from ftruntime.train import Job, Trainer, job_size, local_device, replica_mesh
 from . import parts
 from .data import change_with_epoch, data_arguments
 from .draws import Draws, draw
-from .noise import NoisyKernels
 from .recipe import BATCH, EXPORTED, SHARDS, STREAMS, Recipe, present_submission
 from .shared import SharedValues
 from .sizes import lower_thresholds
 from .state import ScriptState
-from .unsaved import UnsavedHabits
 
 EVALUATION_S: Final = 0.3
-LONG_EVALUATION_S: Final = 2.0  # at each step while a replica is away, so that it returns during one
 SWAP_STEPS: Final = (17, 36, 40)  # under ``faults.py``: in a recovery, at a notice, and during a save
 TIMEOUTS: Final = {"linger": 15.0}  # for a replica that was refused, and so never gets the last state
 MESHES: Final = {
@@ -42,7 +38,6 @@ MESHES: Final = {
     "hsdp": {"dp_replicate": 2, "dp_shard": 2},
     "fsdp_tp": {"dp": 2, "tp": 2},
 }
-HASTY: Final = {"chunk": 2.0, "round": 8.0, "seal": 3.0, "close": 16.0, "lease": 12.0, "poll": 2.0}
 
 
 def _seed(submission: int, life: int) -> int:
@@ -66,23 +61,22 @@ class Script:
             self._model.to(self._device, parts.weight_type(recipe))
         self._pipeline: Any = None
         self._job: Any = None
-        self._one_is_away = False
         self._shared = SharedValues(recipe.replicas)
-        self._unsaved = UnsavedHabits() if recipe.has("unsaved") else None
         self._mesh = self._lay_out()
-        edited = recipe.has("edited_rate") and life and os.environ["FTHSDP_REPLICA"] == "1"
-        rate = parts.base_rate(recipe, submission) * (2 if edited else 1)
-        self._optimization = parts.Optimization(recipe, self._model, rate)
+        self._optimization = parts.Optimization(recipe, self._model, self._rate(submission))
         self._state = ScriptState(recipe, self._model, self._optimization)
         # The plain loop cannot know these. A run with faults must have those of the baseline run.
         self._draws = {"latest": torch.zeros(4)}
         self._drawn = Draws()
         self.arguments = self._arguments(submission)
 
+    def _rate(self, submission: int) -> float:
+        return parts.base_rate(self._recipe, submission)
+
     def _arguments(self, submission: int) -> dict[str, Any]:
         recipe, optimization, state = self._recipe, self._optimization, self._state
         changed = recipe.has("new_settings") and submission > 0
-        timeouts = TIMEOUTS | (HASTY if recipe.hasty else {}) | ({"store": 2.5} if changed else {})
+        timeouts = TIMEOUTS | ({"store": 2.5} if changed else {})
         objects = state.objects | ({"draws": self._draws} if recipe.has("metrics") else {})
         objects |= {"shared": self._shared.arrived} if recipe.has("shares") else {}
         has_hook = state.has_after_hook or recipe.has("metrics", "shares", "early_stop")
@@ -109,7 +103,7 @@ class Script:
             "metrics": metrics + tuple(self._shared.arrived) * recipe.has("shares"),
             "losses": {"head": self._model.head, "all": self._model} if recipe.has("losses") else None,
             "scaler": parts.scaler(recipe, self._device.type),
-            "may_reset": ["self._unsaved"] * recipe.has("unsaved") + ["self._drawn"] * recipe.has("metrics"),
+            "may_reset": ["self._drawn"] * recipe.has("metrics"),
         }
 
     def _make_job(self) -> Any:
@@ -146,8 +140,6 @@ class Script:
     def _after_update(self, update: Any) -> None:
         if self._state.has_after_hook:
             self._state.after_update(update)
-        if self._recipe.has("swap"):
-            self._one_is_away = update.replicas < self._recipe.replicas
         if self._recipe.has("metrics"):
             logged = (update.metrics.get(name, 0.0) for name in ("draw", "drawn"))
             self._drawn.note(numbers := draw(self._device), f"update {update.step}", update.step)
@@ -164,13 +156,8 @@ class Script:
         for step in job.steps(until=None if recipe.epochs else recipe.steps):
             if recipe.has("break") and step.number >= recipe.steps - 3:
                 break
-            if recipe.has("swap") and step.number:
-                due = step.due(every=recipe.save_every)
-                # A pause gives the round up, so one in every attempt could keep a step from ever ending.
-                if due or (self._one_is_away and step.first_attempt):
-                    self._evaluate_with_average(LONG_EVALUATION_S if self._one_is_away else EVALUATION_S)
             if recipe.has("brief_swap") and step.number in SWAP_STEPS and step.first_attempt:
-                self._evaluate_with_average(EVALUATION_S)
+                self._evaluate_with_average()
             if recipe.has("reweighted"):
                 change_with_epoch(self.arguments["data"], step.epoch)
             if recipe.has("shares"):
@@ -199,11 +186,11 @@ class Script:
     def _decoded(self, samples: list[bytes]) -> tuple[Tensor, ...]:
         return torch.tensor([list(sample) for sample in samples]).to(self._device).chunk(2, 1)
 
-    @contextmanager
-    def _numerics(self) -> Iterator[None]:
-        noise = NoisyKernels() if self._recipe.has("noise") else nullcontext()
-        with noise, torch.autocast("cpu", torch.bfloat16, enabled=self._recipe.has("bfloat16")):
-            yield
+    def _numerics(self) -> AbstractContextManager[Any]:
+        return torch.autocast("cpu", torch.bfloat16, enabled=self._recipe.has("bfloat16"))
+
+    def _logits(self, step: Any, inputs: Tensor) -> Any:
+        return self._model(inputs)
 
     def _submit_gradients(self, step: Any) -> None:
         """Compute a step's gradients without the Trainer, as a framework does."""
@@ -223,9 +210,7 @@ class Script:
             self._pipeline.step(*([inputs] if first else []), target=targets, losses=sums)
             step.record(sum(sums), weight=0 if first else parts.weight_of(targets))
             return
-        logits = self._model(inputs)
-        if self._unsaved is not None:
-            logits = self._unsaved(logits, step.number)
+        logits = self._logits(step, inputs)
         losses = parts.losses(recipe, 0 if step.warm_up else step.number, logits, targets)
         # A second pass changes gradients whose all-reduce has begun, so the Trainer must withdraw them.
         passes = 2 if recipe.has("second_pass") and step.number % 4 == 3 else 1
@@ -246,7 +231,7 @@ class Script:
             for row, own in zip(rows, of_rows.tolist(), strict=True):
                 self._drawn.note(own, f"the sample {row}", step)
 
-    def _evaluate_with_average(self, seconds: float) -> None:
+    def _evaluate_with_average(self, seconds: float = EVALUATION_S) -> None:
         """Swap the averaged weights in and out, as diffusion scripts do."""
         params: list[nn.Parameter | Tensor] = self._optimization.params
         with self._job.pause():
@@ -261,18 +246,17 @@ class Script:
                 param.data.copy_(own)
 
 
-def main(recipe: Recipe) -> None:
+def main(script: type[Script] = Script) -> None:
+    recipe = msgspec.json.decode(sys.argv[1], type=Recipe)
     if not recipe.has("small"):
         lower_thresholds()
     if recipe.sums != "ring":
         os.environ["FTHSDP_SUMS"] = recipe.sums.partition("_")[0]
-    if recipe.sums == "ftar_in_python":
-        os.environ["FTHSDP_FTAR_LOOP"] = "python"
     if recipe.has("reads"):
         os.environ["FTHSDP_FTAR_READS"] = "1"
     submission = present_submission()
-    Script(recipe.at(submission), submission).train()
+    script(recipe.at(submission), submission).train()
 
 
 if __name__ == "__main__":
-    main(msgspec.json.decode(sys.argv[1], type=Recipe))
+    main()

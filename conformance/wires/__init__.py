@@ -1,7 +1,5 @@
 """The conformance suite for transports with one-sided writes: inherit from ``WireConformance``."""
 
-from __future__ import annotations
-
 from .suite import End, WireConformance
 
 __all__ = ["End", "WireConformance"]

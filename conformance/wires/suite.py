@@ -16,10 +16,9 @@ from typing import Any, ClassVar
 
 import pytest
 import torch
-from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from conformance.examples import example_settings
+from conformance.examples import for_all
 from conformance.suite import Conformance
 from ftruntime.ftar.transport.wire import Done, Failed, Gone, Heard, Wire, WireError, WireEvent
 from ftruntime.protocol.ids import MemberId
@@ -60,9 +59,7 @@ def until(ends: tuple[End, ...], done: Callable[[], bool], what: str) -> None:
         assert time.monotonic() < end, f"{what}: not within {PATIENCE_S:g} s"
         for one in ends:
             one.seen += one.wire.poll()
-        time.sleep(
-            0 if end - time.monotonic() > PATIENCE_S - 0.05 else 0.001
-        )  # a long wait keeps no core busy
+        time.sleep(0 if end - time.monotonic() > PATIENCE_S - 0.05 else 0.001)  # or a core stays busy
 
 
 class WireConformance(Conformance):
@@ -123,9 +120,6 @@ class WireConformance(Conformance):
         one, other = pair
         move = st.tuples(st.integers(0, SLOTS - 1), st.integers(0, 255), st.booleans())
 
-        @seed(self.seed)
-        @example_settings(self.examples)
-        @given(moves=st.lists(move, max_size=12))
         def holds(moves: list[tuple[int, int, bool]]) -> None:
             one.seen.clear()
             other.seen.clear()
@@ -147,7 +141,7 @@ class WireConformance(Conformance):
             for slot in last:
                 assert torch.equal(other.received[slot], one.sent[slot])
 
-        holds()
+        for_all(st.lists(move, max_size=12), holds, self.examples, self.seed)
 
     def test_g9_slots_that_are_taken_away_are_written_no_more(self, pair: tuple[End, End]) -> None:
         one, other = pair

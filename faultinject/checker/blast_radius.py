@@ -112,7 +112,7 @@ class BlastRadius(Invariant):
     # -- what it costs the others ------------------------------------------------------------------
 
     def on_fault(self, e: Entry) -> None:
-        self._hung_since = dict.fromkeys(self._hung_since, e[1])
+        self._hung_since = dict.fromkeys(self._hung_since, float(e[1]))
         self._disturbed += 1
         self._look()
 

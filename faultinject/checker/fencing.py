@@ -45,12 +45,12 @@ class Fencing(Invariant):
             return
         catchers = [(catcher[0], catcher[1]) for catcher in book.catchers]
         for role, named in (("contributor", book.contributors), ("catcher", catchers)):
-            for who in named:
+            for life in named:
                 self.checked += 1
-                if who[1] != self._latest[who[0]]:
-                    message = f"round {head.round} is planned with {role} {member(who)}, though"
-                    message = f"{message} {self._successor(who)} is registered"
-                    self.fail(message, e, round=head.round, members=(who,))
+                if life[1] != self._latest[life[0]]:
+                    message = f"round {head.round} is planned with {role} {member(life)}, though"
+                    message = f"{message} {self._successor(life)} is registered"
+                    self.fail(message, e, round=head.round, members=(life,))
 
     def _successor(self, who: Member) -> str:
         return f"{who[0]}.{self._latest[who[0]]}"

@@ -106,7 +106,7 @@ class AtRankOrReplica(Fault, frozen=True, kw_only=True):
 class AtPlace(AtRankOrHost, frozen=True, kw_only=True):
     """The base of faults that hit the processes of any one of ``PLACES``."""
 
-    ONE_OF = PLACES
+    ONE_OF: ClassVar[tuple[str, ...]] = PLACES
 
     rack: Rack | None = None
     replica: int | None = None

@@ -22,8 +22,9 @@ from typing import Any, Final
 from conformance.crashtest import services
 from conformance.crashtest.records import REPAIRED, probe_settings
 from conformance.crashtest.submission import run_as_shipped, run_observed, run_with_forked_ranks
-from conformance.whole_jobs.recipe import INTERPRETED, Recipe
+from conformance.whole_jobs.recipe import Recipe
 from ftruntime.launch.command import launch as launch_command
+from tests.jobs.campaign.draw import INTERPRETED, WITH_NODES
 from tests.processes import free_port
 
 from .draw import CLUSTERS
@@ -116,7 +117,7 @@ def launch(recipe: Recipe, arguments: list[str]) -> int:
         for replica in range(recipe.replicas):
             cluster.start(TORCHRUN, partial(_torchrun, recipe, replica, port, program))
         return cluster.wait(TORCHRUN)
-    if recipe.has_nodes:
+    if recipe.cluster in WITH_NODES:
         cluster.spare = partial(run_with_forked_ranks, NODE, [f"{LOOPBACK}:{port}", "--", *program])
         for _ in range(recipe.replicas * recipe.ranks + (recipe.cluster == "spare")):
             cluster.start(NODE, cluster.spare)

@@ -7,18 +7,20 @@ from typing import Any, Final
 import msgspec
 
 from conformance.whole_jobs.recipe import (
-    CHANGES,
     EARLY_ENDS,
-    INTERPRETED,
     MANY_SAMPLES,
     MODELS,
     OPTIMIZERS,
     SHARDS,
-    SIMPLE,
     STREAMS,
     Recipe,
 )
 
+CHANGES: Final = ("unseeded", "new_settings", "new_rate", "new_batch")  # only a second submission shows them
+SIMPLE: Final = ("losses", "own_gradients")  # habits that go with a plain model and optimizer
+# Triton's interpreter must be chosen before torch is imported, so it needs the cluster ``warm``.
+INTERPRETED: Final = "ftar_interpreted"
+WITH_NODES: Final = ("nodes", "spare")  # clusters
 EPOCHS: Final = 2
 EPOCH_SAMPLES: Final = 53  # a prime, so that the last batch is short
 # Their gradients depend on how ranks share the weight of a microbatch, which one process cannot show.

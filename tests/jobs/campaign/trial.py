@@ -1,6 +1,8 @@
 """The crash test of one drawn job, under drawn faults that fit its cluster."""
 
+import re
 import shlex
+import shutil
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
@@ -9,18 +11,20 @@ from typing import Final
 
 import msgspec
 
-from conformance.crashtest._trial import Trial
+from conformance.crashtest._trial import PACKAGE, Trial
 from conformance.crashtest.faults import FIRST_POINT, SUPPORTED, Case, Menu, as_json, kinds_with
+from conformance.crashtest.findings import PARTS, Aspect, Finding
 from conformance.crashtest.judge import Verdict
 from conformance.crashtest.log import TestFault
 from conformance.crashtest.operator import OF_NODES
 from conformance.crashtest.run import Run
 from conformance.crashtest.servers import Servers
-from conformance.whole_jobs.recipe import CHANGES, Recipe
+from conformance.whole_jobs.recipe import Recipe
 from faultinject import vocabulary as v
 from faultinject.vocabulary.base import Trait
 
 from . import cluster
+from .draw import CHANGES, WITH_NODES
 
 LONG_PAUSE_S: Final = 5.0  # more than twice the hasty ``timeouts.chunk``
 EDITED: Final = (v.Crash(rank=(1, 0), step=2, point=FIRST_POINT),)
@@ -58,15 +62,37 @@ TELLING: Final[dict[str, tuple[str, ...]]] = {
     "torchrun": ("crash",),
     "warm": ("crash",),
 }
+# What rightly fails with a habit.
+EXPECTED: Final = {
+    "edited_rate": (Aspect.END,),  # the edited replica is refused
+    "unsaved": tuple(PARTS.values()),
+    "break": (Aspect.OPERATOR,),  # the job has not ended, so its status is "dead"
+}
+
+
+def _is_of_the_scheduler(finding: Finding) -> bool:
+    names = finding.names
+    return finding.aspect is Aspect.OTHER and bool(names) and all(re.search("_lrs?$", name) for name in names)
 
 
 class DrawnTrial(Trial):
     """Tests the job of ``recipe`` on its cluster, in the empty ``folder``."""
 
+    script = "script"
+
     def __init__(self, recipe: Recipe, folder: Path, servers: Servers, say: Callable[[str], object]) -> None:
         self.kinds: Counter[str] = Counter()  # cases, by what they can show
         launcher = None if recipe.cluster in ("local", "gpu") else partial(cluster.launch, recipe)
         super().__init__(recipe, folder, servers, say, launcher=launcher)
+        for name in ("script.py", "noise.py", "unsaved.py"):
+            shutil.copy(Path(__file__).with_name(name), folder / PACKAGE)
+
+    def _unexpected(self, run: Run, findings: list[Finding]) -> list[Finding]:
+        expected = [aspect for habit in self.recipe.words("habit") for aspect in EXPECTED.get(habit, ())]
+        if self.recipe.has("edited_rate"):
+            # If the edited replica is the first of a later submission, its rate is announced and applies.
+            findings = [each for each in findings if not _is_of_the_scheduler(each)]
+        return [each for each in super()._unexpected(run, findings) if each.aspect not in expected]
 
     def run_trial(
         self, cases: int | Case, seed: int, shrinks: bool = True, only: Collection[str] = ()
@@ -93,7 +119,11 @@ class DrawnTrial(Trial):
     def _menu(self) -> Menu:
         """Return the faults that this job can have and is promised to survive."""
         recipe = self.recipe
-        wanted = {"hang": recipe.hasty, "node_lost": recipe.has_nodes, "gpu_repaired": recipe.shrinks}
+        wanted = {
+            "hang": recipe.hasty,
+            "node_lost": recipe.cluster in WITH_NODES,
+            "gpu_repaired": recipe.shrinks,
+        }
         without = [
             *IMPOSSIBLE.get(recipe.cluster, ()),
             *(kind for kind in kinds_with(Trait.ON_REQUEST) if not wanted.get(kind)),
@@ -145,7 +175,7 @@ class DrawnTrial(Trial):
     def judge_run(self, run: Run) -> Verdict:
         if run.faults and self.recipe.replicas > 1:
             self.kinds[f"of several replicas with the numerics {self.recipe.numerics}"] += 1
-        if self.recipe.has_nodes and any(each.has(OF_NODES) for each in run.submissions):
+        if self.recipe.cluster in WITH_NODES and any(each.has(OF_NODES) for each in run.submissions):
             self.kinds["with a lasting fault of a host, after which no healthy one may be excluded"] += 1
         return super().judge_run(run)
 
