@@ -6,7 +6,6 @@ by its number, because each of its releases has needed changes to its adapter.
 
 import inspect
 import traceback
-from annotationlib import Format
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from importlib import metadata
@@ -14,6 +13,7 @@ from typing import Any, Final, NoReturn
 
 from torch.torch_version import TorchVersion
 
+from ftruntime.system.signatures import signature_of
 from ftruntime.train import ConfigError, final_refusals
 
 # The module of each package, and the extra that installs it.
@@ -82,6 +82,6 @@ def check_method(
             refuse(package, f"{name} in {method.__qualname__}")
     if takes is not None:
         try:
-            inspect.signature(method, annotation_format=Format.FORWARDREF).bind(None, **dict.fromkeys(takes))
+            signature_of(method).bind(None, **dict.fromkeys(takes))
         except TypeError as error:
             refuse(package, f"{method.__qualname__}({', '.join(takes)}) ({error})")

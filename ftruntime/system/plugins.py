@@ -29,9 +29,9 @@ def choices(group: str, built_in: Iterable[str]) -> str:
 
 def load(group: str, name: str, parameters: tuple[str, ...]) -> Callable[..., Any]:
     """Import and return the factory ``name``, which must accept ``parameters``. Raises ConfigError."""
-    import inspect
     import pkgutil
-    from annotationlib import Format
+
+    from .signatures import signature_of
 
     target = name if ":" in name else _target(group, name)
     try:
@@ -42,7 +42,7 @@ def load(group: str, name: str, parameters: tuple[str, ...]) -> Callable[..., An
             f"{target} cannot be loaded ({type(error).__name__}: {reason}): install its package on every host"
         ) from None
     try:
-        inspect.signature(factory, annotation_format=Format.FORWARDREF).bind(*parameters)
+        signature_of(factory).bind(*parameters)
     except TypeError:
         raise ConfigError(f"{target} must be callable with ({', '.join(parameters)})") from None
     except ValueError:  # an extension module's function, whose signature is unknown

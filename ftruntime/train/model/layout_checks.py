@@ -2,10 +2,8 @@
 
 import gc
 import hashlib
-import inspect
 import math
 import sys
-from annotationlib import Format
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -18,6 +16,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.signatures import signature_of
 
 from .bucket_groups import WRAPPERS, Group
 from .layout import SAME_SAMPLES, ReplicaLayout, dims_of
@@ -157,7 +156,7 @@ def _reduction(loss_fn: Any) -> object:
     """Return the ``reduction`` of one of torch's loss modules or functions. A script's own function is
     examined by ``pipeline_loss`` instead."""
     if isinstance(loss_fn, FunctionType | partial):
-        parameters = inspect.signature(loss_fn, annotation_format=Format.FORWARDREF).parameters
+        parameters = signature_of(loss_fn).parameters
         return getattr(parameters.get("reduction"), "default", None)
     return getattr(loss_fn, "reduction", None)
 

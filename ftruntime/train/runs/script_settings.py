@@ -8,10 +8,8 @@ two are told apart by comparing what the script sets now with what it set when t
 import contextlib
 import copy
 import hashlib
-import inspect
 import re
 import warnings
-from annotationlib import Format
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
@@ -20,6 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from ftruntime.checkpoints.job_note import UNSTEADY
 from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.signatures import signature_of
 from ftruntime.train.checkpoints._edits import Edits
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.model.replica_collectives import Held, distinct, distinct_each
@@ -277,7 +276,7 @@ def _schedulers(trainee: TorchTrainee) -> list[StateObject]:
 
 def _needs_metric(scheduler: Any) -> bool:
     try:
-        inspect.signature(scheduler.step, annotation_format=Format.FORWARDREF).bind()
+        signature_of(scheduler.step).bind()
     except TypeError:
         return True
     return False

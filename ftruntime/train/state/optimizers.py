@@ -1,14 +1,13 @@
 """Wraps a script's optimizers as a single one, and reads and sets their groups' hyperparameters."""
 
-import inspect
 import sys
-from annotationlib import Format
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, TypeAlias
 
 from torch import Tensor, nn, optim
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.signatures import signature_of
 from ftruntime.train._torch_patches import fused_on_shards
 from ftruntime.train.model.tensor_memory import local
 
@@ -204,7 +203,7 @@ def set_options(group: Options, given: Options) -> None:
 def check_step(stepping: Any, remedy: str = "use one that needs no closure") -> None:
     """Raise ConfigError for an optimizer or scheduler whose ``step`` needs an argument."""
     try:
-        inspect.signature(type(stepping).step, annotation_format=Format.FORWARDREF).bind(stepping)
+        signature_of(type(stepping).step).bind(stepping)
     except TypeError as error:
         raise ConfigError(
             f"{type(stepping).__name__} cannot be used: its step is {error}; {remedy}"

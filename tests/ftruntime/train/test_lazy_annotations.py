@@ -4,7 +4,6 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from fthsdp.huggingface import _check_step
 from ftruntime.system import plugins
 from ftruntime.train.model.layout_checks import _reduction
 from ftruntime.train.runs.script_settings import _needs_metric
@@ -26,7 +25,6 @@ def typed(output: Callable[[], float], reduction="sum"):
 def test_an_optimizer_or_scheduler_may_have_them():
     stepping = Typed([torch.zeros(1)])
     check_step(stepping)
-    _check_step(stepping)
     assert not _needs_metric(stepping)
 
 
