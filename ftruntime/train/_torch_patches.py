@@ -1,6 +1,6 @@
 """Holds all that a job replaces in torch, where torch has no hook. This folder's README lists it.
 
-Each replacement in a rank is a context manager, which puts the original back.
+Each replacement is a context manager, which puts the original back.
 """
 
 import functools
@@ -22,7 +22,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 
-from .torch_internals import ManagerWatchdog, functional_collectives
+from .torch_internals import functional_collectives
 
 CLIPPING: Final = ((clip_grad, "_clip_grads_with_norm_"), (nn.utils, "clip_grads_with_norm_"))
 EVALUATION_STARTS: Final = (
@@ -319,9 +319,3 @@ def fused_on_shards() -> Iterator[None]:
     """
     with _replaced(torch, **_ON_SHARDS), _replaced(_ADAM, _multi_tensor_adam=_FOREACH_ON_SHARDS):
         yield
-
-
-def let_worker_outlive_parent() -> None:
-    """Keep this loader's worker from ending with its parent, which torch takes for the loader's process."""
-    watchdog: Any = ManagerWatchdog
-    watchdog.is_alive = lambda self: True

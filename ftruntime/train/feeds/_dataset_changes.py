@@ -87,10 +87,23 @@ def glimpse(dataset: Any) -> dict[str, Any]:
     return {name: _glimpse_of(value, _DEPTH) for name, value in _attributes_in(dataset).items()}
 
 
-def holds_tensor(dataset: Any) -> bool:
-    """Return whether an attribute of ``dataset`` is a tensor, or has one among a few of its entries."""
-    values = _attributes_in(dataset).values()
-    return any(issubclass(type(one), Tensor) for value in values for one in (value, *_entries_of(value)))
+@contextmanager
+def no_shared_writes(dataset: Any) -> Iterator[None]:
+    """Raise ConfigError if the block, which begins epochs, writes to a tensor that all workers would hold."""
+    held = _attributes_in(dataset).items()
+    tensors = [(name, t) for name, value in held for t in (value, *_entries_of(value)) if _is_plain(t)]
+    shared = [(name, t, t._version) for name, t in tensors if t.is_shared() and not t.is_inference()]
+    yield
+    for name, tensor, version in shared:
+        if tensor._version != version:
+            raise ConfigError(
+                f"each epoch writes to the dataset's {name}, which is in shared memory, so one worker would "
+                "change the rows of another: assign a new tensor in set_epoch"
+            )
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) is Tensor and value.is_cpu and value.layout == strided and not value.is_nested
 
 
 def confirm_repeat(dataset: Any, epoch: int, enter: Callable[[int], object], owner: str) -> None:
@@ -123,8 +136,7 @@ def _glimpse_of(value: Any, depth: int) -> Any:
         return value if isinstance(value, str) else repr(value)  # NaN differs from itself
     if type(value).__module__.startswith("pandas") and hasattr(value, "iloc"):
         value = value.iloc[_spread(value)].to_numpy().tolist()
-    is_tensor = type(value) is Tensor and value.is_cpu and value.layout == strided and not value.is_nested
-    if (is_tensor or type(value) is np.ndarray) and all(value.shape):
+    if (_is_plain(value) or type(value) is np.ndarray) and all(value.shape):
         middle = (size // 2 for size in value.shape[1:])
         value = value[_spread(value), *middle].tolist() if value.ndim else [value.item()]
     entries = _entries_of(list(value[_spread(value)]) if isinstance(value, tuple) else value) if depth else []

@@ -14,7 +14,7 @@ import stat
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from multiprocessing import forkserver, resource_tracker
+from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
 
@@ -125,13 +125,6 @@ def _unshare(file: _OpenFile) -> None:
     os.close(own)
 
 
-def _forget_helpers() -> None:
-    """Have a loader start its own fork server and resource tracker. Python would wait for those of the rank,
-    which are no children of this process."""
-    vars(vars(forkserver)["_forkserver"]).update(_forkserver_pid=None)
-    vars(vars(resource_tracker)["_resource_tracker"]).update(_fd=None, _pid=None)
-
-
 def _serve(
     make: Callable[[], ShardReader], pipe: Connection, tie: Callable[[int], None], files: list[_OpenFile]
 ) -> None:
@@ -141,7 +134,8 @@ def _serve(
     try:
         for file in files:
             _unshare(file)
-        _forget_helpers()
+        # The pipe to the rank's tracker is closed now, and spawned workers need one to free their semaphores.
+        vars(vars(resource_tracker)["_resource_tracker"]).update(_fd=None, _pid=None)
         tie(0)
         reader = make()
         reader.stop_pinning()  # nor does CUDA

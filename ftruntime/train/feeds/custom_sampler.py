@@ -2,8 +2,6 @@
 
 import copy
 import math
-import os
-import pickle
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -75,16 +73,6 @@ class DatasetEpoch:
     @cached_property
     def _sampler(self) -> Any:
         return copy.deepcopy(self._unused, {id(self._dataset): self._dataset})
-
-    @cached_property
-    def can_be_sent(self) -> bool:
-        """Whether the sampler can be pickled for a worker, which a plain loop never needs."""
-        with open(os.devnull, "wb") as nowhere, suppress(Exception):  # a class may refuse in any way
-            pickler: Any = pickle.Pickler(nowhere, pickle.HIGHEST_PROTOCOL)
-            pickler.persistent_id = lambda part: "the dataset" if part is self._dataset else None
-            pickler.dump(self._unused)
-            return True
-        return False
 
     def enter(self, epoch: int, listing_seed: int | None) -> None:
         if epoch != self.number:

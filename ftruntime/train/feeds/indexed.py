@@ -2,10 +2,9 @@
 data streams."""
 
 import copy
-import multiprocessing
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, groupby
@@ -24,7 +23,7 @@ from ftruntime.protocol.ledger import Ledger, SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
-from ._dataset_changes import confirm_own_epoch, holds_tensor
+from ._dataset_changes import confirm_own_epoch, no_shared_writes
 from ._epoch_marks import EpochMarks
 from ._pass_order import PassOrder
 from ._sampler_shares import REMEDY, confirmed
@@ -133,11 +132,13 @@ class IndexedFeed(Feed):
     def confirm_changes(self, begins_job: bool) -> None:
         """Raise ConfigError, now or in a later epoch, if ``set_epoch`` or a listing changes the dataset in a
         way that another process could not repeat. Call it after ``set_seeds``."""
-        if isinstance(self._order, ReplayedOrder):
-            self._order.confirm_changes(min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) * begins_job)
+        dataset = self._loader.dataset
         self._confirms_changes = True
-        if begins_job and hasattr(self._loader.dataset, "set_epoch"):
-            confirm_own_epoch(self._loader.dataset, 0)
+        with no_shared_writes(dataset) if self._loader.num_workers else nullcontext():
+            if isinstance(self._order, ReplayedOrder):
+                self._order.confirm_changes(min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) * begins_job)
+            if begins_job and hasattr(dataset, "set_epoch"):
+                confirm_own_epoch(dataset, 0)
 
     def confirm_shares(self) -> None:
         """Take the sampler as it is, unless the ranks confirm its shares. All ranks call it together."""
@@ -409,7 +410,9 @@ class IndexedFeed(Feed):
         reader.confirms_changes = self._confirms_changes
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
-        self._prefetcher = Prefetcher(reader, self._for_workers(), depth, self._worker_seed(config))
+        self._prefetcher = Prefetcher(
+            reader, self._loader, self._sets_epochs, depth, self._worker_seed(config)
+        )
         folder = self.bucket or checkpoints
         replaces = getattr(sampler_of(self._loader), "replacement", False)  # then no row is due exactly once
         if self._values is not None and folder is not None and not (replaces or self._accepts_any):
@@ -465,21 +468,10 @@ class IndexedFeed(Feed):
         end = self._total - 1 if self._total else max(numbers)
         return min(*numbers, end), min(max(numbers), end)
 
-    def _for_workers(self) -> DataLoader[Any]:
-        """Return a copy of the loader with the settings of the workers."""
-        loader = copy.copy(self._loader)
-        method = loader.multiprocessing_context or multiprocessing.get_start_method(allow_none=True)
-        if loader.num_workers and method in (None, "forkserver") and self._needs_fork():
-            loader.multiprocessing_context = "fork"
-        return loader
-
-    def _needs_fork(self) -> bool:
-        """Whether Python's default, a fork server, is unfit. Unlike in a plain loop, each worker begins the
-        epochs by itself. So it needs the sampler, and must share no tensor that an epoch may overwrite."""
-        dataset, order = self._loader.dataset, self._order
-        if isinstance(order, ReplayedOrder):
-            return holds_tensor(dataset) or not order.dataset_epoch.can_be_sent
-        return hasattr(dataset, "set_epoch") and holds_tensor(dataset)
+    @property
+    def _sets_epochs(self) -> bool:
+        """Whether each worker begins the epochs by itself, which may overwrite the dataset's tensors."""
+        return isinstance(self._order, ReplayedOrder) or hasattr(self._loader.dataset, "set_epoch")
 
     def _worker_seed(self, config: JobConfig) -> int:
         """Return another seed for each share if the dataset or the collator may have its own generator,
@@ -658,11 +650,11 @@ class IndexedFeed(Feed):
         because a dataset may open files at its first read, which later workers must not inherit."""
         if position:
             return {}
-        loader = self._for_workers()
+        loader = copy.copy(self._loader)
         loader.num_workers = min(loader.num_workers, 1)
         batches = _Reader(loader, self._order, self._seed, self.batch, 0, self._last_epoch, shared=False)
         first = tuple(range(min(self.batch, self._order.size)))
-        reader = Prefetcher(_Sampler(loader.dataset, self._order, batches), loader, 1)
+        reader = Prefetcher(_Sampler(loader.dataset, self._order, batches), loader, self._sets_epochs, 1)
         try:  # only in a worker, since the script's own collator must not advance its generator
             answers = reader.get([(), first] if loader.num_workers else [()], iter(()))
         finally:

@@ -1,37 +1,43 @@
 """Prefetches the predicted batches in torch's DataLoader workers, and starts over if a prediction is
 wrong."""
 
+import pickle
 from collections import deque
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain
+from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
-from .workers import tied
+from .workers import start_method, tied
 
 
 class Prefetcher:
     """Evaluates ``reader[request]`` at least ``depth`` requests ahead, with the worker settings of
-    ``loader``. The workers' seeds follow from ``seed``, unless that is 0."""
+    ``loader``. The workers' seeds follow from ``seed``, unless that is 0. If the reader ``writes`` to the
+    dataset, no worker shares its tensors."""
 
-    def __init__(self, reader: Dataset[Any], loader: DataLoader[Any], depth: int, seed: int = 0) -> None:
+    def __init__(
+        self, reader: Dataset[Any], loader: DataLoader[Any], writes: bool, depth: int, seed: int = 0
+    ) -> None:
         generator = torch.Generator()  # or each restart would draw from the global generator
         if seed:
             generator.manual_seed(seed)
         self._requests = _Requests()
-        self.twin = partial(Prefetcher, reader, loader, seed=seed)  # has its own workers, and takes a depth
+        self.twin = partial(Prefetcher, reader, loader, writes, seed=seed)  # has its own workers
         workers: dict[str, Any] = {}
         if loader.num_workers:
+            reader = sent = (_PrivateReader if writes else _WorkerReader)(reader, loader)
             workers = {
                 "num_workers": loader.num_workers,
                 "prefetch_factor": max(loader.prefetch_factor or 2, -(-depth // loader.num_workers)),
                 "persistent_workers": True,
                 "timeout": loader.timeout,
-                "multiprocessing_context": loader.multiprocessing_context,
-                "worker_init_fn": partial(_start_reader, loader.dataset, tied(loader.worker_init_fn)),
+                "multiprocessing_context": start_method(loader),
+                "worker_init_fn": sent.start,
             }
         self._loader = DataLoader(
             reader,
@@ -87,6 +93,39 @@ def _unchanged(result: Any) -> Any:
     return result
 
 
-def _start_reader(dataset: Any, worker_init_fn: Any, worker: int) -> None:
-    object.__setattr__(get_worker_info(), "dataset", dataset)  # the script expects its own, not the reader
-    worker_init_fn(worker)
+class _WorkerReader(Dataset[Any]):
+    """Holds all that a worker gets of the script."""
+
+    def __init__(self, reader: Dataset[Any], loader: DataLoader[Any]) -> None:
+        self._reader = reader
+        self._dataset = loader.dataset
+        self._worker_init_fn = tied(loader.worker_init_fn)
+
+    def __getitem__(self, request: Any) -> Any:
+        return self._reader[request]
+
+    def start(self, worker: int) -> None:
+        object.__setattr__(get_worker_info(), "dataset", self._dataset)  # the script expects its own
+        self._worker_init_fn(worker)
+
+
+class _PrivateReader(_WorkerReader):
+    """Gives a spawned worker copies of all tensors that the script has not shared, as a fork has them. torch
+    would move them into shared memory."""
+
+    def __getstate__(self) -> bytes:
+        return bytes(_CopyingPickler.dumps(vars(self)))
+
+    def __setstate__(self, state: bytes) -> None:
+        vars(self).update(pickle.loads(state))
+
+
+class _CopyingPickler(ForkingPickler):
+    def reducer_override(self, value: Any) -> Any:
+        if type(value) is not torch.UntypedStorage or value.device.type != "cpu" or value.is_shared():
+            return NotImplemented
+        return _storage_of, (torch.empty(0, dtype=torch.uint8, device="cpu").set_(value).numpy(),)
+
+
+def _storage_of(content: Any) -> torch.UntypedStorage:
+    return torch.from_numpy(content).untyped_storage()

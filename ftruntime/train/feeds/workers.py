@@ -1,6 +1,12 @@
-"""Makes DataLoader worker processes live exactly as long as the rank that started them."""
+"""Starts DataLoader workers as children of their rank, which live exactly as long as it does.
+
+Python's default, a fork server, would end at a scheduler's SIGTERM, and torch would then take the workers
+for dead. It also shares the dataset's tensors between the workers. So they are forks, unless the script asks
+for new processes.
+"""
 
 import contextlib
+import multiprocessing
 import os
 import signal
 import threading
@@ -11,8 +17,6 @@ from typing import Any
 import psutil
 from torch.utils.data import DataLoader
 
-from ftruntime.train._torch_patches import let_worker_outlive_parent
-
 _RANK_POLL_SECONDS = 0.2
 
 
@@ -22,6 +26,14 @@ def tie_workers(loader: object) -> None:
         loader = inner
     if isinstance(loader, DataLoader) and loader.num_workers:
         loader.worker_init_fn = tied(loader.worker_init_fn)
+        loader.multiprocessing_context = start_method(loader)
+
+
+def start_method(loader: DataLoader[Any]) -> str:
+    """Return "spawn" if the script wants the workers of ``loader`` to be new processes, and else "fork"."""
+    if (context := loader.multiprocessing_context) is not None:
+        return "fork" if context.get_start_method() == "fork" else "spawn"
+    return "spawn" if multiprocessing.get_start_method(allow_none=True) == "spawn" else "fork"
 
 
 def inner_loader(data: object) -> DataLoader[Any] | None:
@@ -40,7 +52,6 @@ def tied(worker_init_fn: Callable[[int], None] | None) -> Callable[[int], None]:
 def _start_worker(rank_pid: int, worker_init_fn: Callable[[int], None] | None, worker: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     threading.Thread(target=_exit_with_rank, args=(rank_pid,), daemon=True).start()
-    let_worker_outlive_parent()
     if worker_init_fn is not None:
         worker_init_fn(worker)
 
@@ -49,8 +60,7 @@ def _exit_with_rank(rank_pid: int) -> None:
     """Exit when the rank dies or sends SIGTERM, and ignore SIGTERM from any other process.
 
     A scheduler sends its notice to all processes, but the rank needs data until it has saved a checkpoint. A
-    worker that outlived its rank would keep the rank's sockets open. The rank need not be the worker's
-    parent: with the start method "forkserver", that is a server, which outlives the rank but not a notice.
+    worker that outlived its rank would keep the rank's sockets open.
     """
     with contextlib.suppress(psutil.NoSuchProcess):
         rank = psutil.Process(rank_pid)

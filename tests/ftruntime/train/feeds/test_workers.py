@@ -1,5 +1,6 @@
-"""The workers of a DataLoader live as long as their rank, also those of a fork server."""
+"""The workers of a DataLoader live as long as their rank, and each has a dataset of its own."""
 
+import multiprocessing
 import os
 import subprocess
 import sys
@@ -11,7 +12,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Sampler, WeightedRandomSampler
 
-from ftruntime.train.feeds import Sharded
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.feeds import Sharded, feed_of
 from ftruntime.train.feeds.workers import tie_workers
 from tests.ftruntime.train.feeds.fed import FedJob
 
@@ -68,18 +70,20 @@ def test_a_worker_that_runs_the_script_again_does_not_become_a_rank(tmp_path):
     assert done.returncode == 1 and 'multiprocessing_context="fork"' in done.stderr, done.stderr
 
 
-def parent_pid(batch):
-    return os.getppid()
+def slow_batch(batch):
+    time.sleep(6 * batch[0])  # torch looks whether its workers live after 5 s
+    return os.getpid()
 
 
-def test_a_worker_outlasts_the_notice_that_ends_its_fork_server():
-    loader = DataLoader([0] * 9, num_workers=1, collate_fn=parent_pid, multiprocessing_context="forkserver")
+@pytest.mark.slow
+@pytest.mark.parametrize("method", [None, "forkserver"])
+def test_a_slow_batch_arrives_after_sigterm_to_all_processes(method):
+    loader = DataLoader([0, 1], num_workers=1, collate_fn=slow_batch, multiprocessing_context=method)
     tie_workers(loader)
     batches = iter(loader)
-    server = psutil.Process(next(batches))
-    server.terminate()
-    os.waitid(os.P_PID, server.pid, os.WEXITED | os.WNOWAIT)
-    assert len(list(batches)) == 8
+    worker = psutil.Process(next(batches))
+    subprocess.run(["sh", "-c", "kill $@", "sh", *map(str, {worker.pid, worker.ppid()} - {os.getpid()})])
+    assert list(batches) == [worker.pid]
 
 
 def test_the_background_reader_starts_workers_after_its_rank_has():
@@ -134,19 +138,84 @@ def test_a_sampler_need_not_be_fit_to_send_to_a_worker(sampler):
 
 class Overwritten:
     def __init__(self):
-        self.rows = torch.arange(8)
+        self.nested = {"a": [{"b": ({"rows": torch.arange(8)},)}]}
 
-    def set_epoch(self, epoch):
+    @property
+    def rows(self):
+        return self.nested["a"][0]["b"][0]["rows"]
+
+    def overwrite(self, epoch):
         self.rows[:] = torch.arange(8) + 100 * epoch
 
     def __len__(self):
         return 8
 
     def __getitem__(self, index):
-        time.sleep(0.2 * (index == 6))  # the other worker begins the next epoch
+        time.sleep(0.5 * (index == 6))  # the other worker begins the next epoch
         return int(self.rows[index])
 
 
-def test_a_worker_in_the_next_epoch_does_not_change_the_rows_of_another():
-    with closing(FedJob(lambda: DataLoader(Overwritten(), 2, num_workers=2), 1)) as job:
-        assert job.run(4).values()[:16] == [*range(8), *range(100, 108)]
+class OverwritesItself(Overwritten):
+    set_epoch = Overwritten.overwrite
+
+
+class OverwritingSampler(Sampler):
+    def __init__(self, dataset):
+        self.dataset = dataset
+
+    def set_epoch(self, epoch):
+        self.dataset.overwrite(epoch)
+
+    def __len__(self):
+        return 8
+
+    def __iter__(self):
+        return iter(range(8))
+
+
+def overwritten(by, **options):
+    dataset = OverwritesItself() if by == "dataset" else Overwritten()
+    sampler = None if by == "dataset" else OverwritingSampler(dataset)
+    return DataLoader(dataset, 2, sampler=sampler, num_workers=2, persistent_workers=True, **options)
+
+
+@pytest.mark.parametrize("by", ["dataset", "sampler"])
+@pytest.mark.parametrize("method", [None, pytest.param("spawn", marks=pytest.mark.slow)])
+def test_a_worker_in_the_next_epoch_does_not_change_the_rows_of_another(by, method):
+    with closing(FedJob(lambda: overwritten(by, multiprocessing_context=method), 1)) as job:
+        assert job.run(6).values() == [*range(8), *range(100, 108), *range(200, 208)]
+
+
+class Switched(OverwritesItself):
+    def __init__(self):
+        super().__init__()
+        self.read = torch.zeros(8).share_memory_()
+        self.reads = multiprocessing.get_context("spawn").Value("i")
+
+    def __getitem__(self, index):
+        self.read[index] = 1
+        self.reads.value += 1
+        return index
+
+
+@pytest.mark.slow
+def test_a_spawned_worker_shares_what_the_script_has_shared():
+    loader = DataLoader(Switched(), 2, num_workers=1, multiprocessing_context="spawn")
+    with closing(FedJob(lambda: loader, 1)) as job:
+        job.run(2)
+    assert loader.dataset.read.all() and loader.dataset.reads.value >= 8
+    assert not loader.dataset.rows.is_shared()
+
+
+@pytest.mark.parametrize("by", ["dataset", "sampler"])
+def test_an_epoch_that_writes_to_shared_memory_is_refused(by):
+    loader = overwritten(by)
+    loader.dataset.nested["a"][0]["b"][0]["rows"] = loader.dataset.shared = torch.arange(8).share_memory_()
+    with pytest.raises(ConfigError, match=r"shared.*assign a new tensor"):
+        feed_of(loader).confirm_changes(begins_job=True)
+    loader.num_workers = 0
+    feed_of(loader).confirm_changes(begins_job=True)
+
+
+def test_an_epoch_may_leave_shared_memory_alone():
+    feed_of(DataLoader(Switched(), 2, num_workers=2)).confirm_changes(begins_job=True)
