@@ -55,13 +55,13 @@ class Reader(ShardReader):
         make = partial(data.make, shard, shards)
         super().__init__(f"shard {shard} of {shards}", make, bookmarks or Bookmarks(None, 1), kept=2)
         self._rewind(0, epoch)
-        self.history = [f"{self._name} is opened in epoch {epoch}"]
+        self.history = [f"{self.name} is opened in epoch {epoch}"]
 
     def get(self, number: int, since: float = math.inf) -> tuple[Any, int]:
         try:
             return super().get(number, since)
         except (ConfigError, SampleError) as error:
-            raise Broken(f"batch {number} of {self._name}", cut(str(error)), self.history) from error
+            raise Broken(f"batch {number} of {self.name}", cut(str(error)), self.history) from error
 
     def digests(self, count: int) -> list[str]:
         return [fingerprint(self.get(number)[0]) for number in range(count)]
@@ -87,7 +87,7 @@ class Reader(ShardReader):
             if (came := fingerprint(content)) != digests[number]:
                 what = f"what was batch {digests.index(came)}" if came in digests else cut(content, 100)
                 history = [*self.history, f"it reads batches {numbers[0]} to {number}"]
-                raise Broken(f"batch {number} of {self._name} is always the same", what, history)
+                raise Broken(f"batch {number} of {self.name} is always the same", what, history)
 
 
 def read_all(make: Callable[[], Any] | str, shards: int, count: int) -> list[tuple[str, str]]:

@@ -84,7 +84,7 @@ def seeking(feed: IteratedFeed, config: JobConfig) -> Seeking | None:
         while not batches or (batches < SEEK_BATCHES and time.monotonic() < began_s + SEEK_S):
             reader.get(batches := batches + 1)
         in_step = config.samples_per_step * config.replicas / feed._shards / feed.batch
-        length = round(reader.length / reader._stride / in_step) or None
+        length = round(reader.length / reader.stride / in_step) or None
         return Seeking((time.monotonic() - began_s) / batches * in_step, length)
     return None
 

@@ -49,25 +49,19 @@ class Epochs:
         self.state = {} if self.is_earlier else {"epochs": self._layout}
         self.is_stream = isinstance(loader.dataset, IterableDataset)
         if self.is_stream:
-            self._lay_out_stream()
+            if args.max_steps <= 0:
+                raise ConfigError(f"max_steps is {args.max_steps}, and the data is a stream: set max_steps")
+            self._places = self._filled = args.max_steps * self._batch
+            self.differences.append("a stream that ends begins again within its step, without on_epoch_end")
         elif self.is_earlier:
-            self._lay_out_without_gaps()
+            self._places = self._filled = len(_sampler_of(loader))
+            self.differences.append("the job began with an earlier fthsdp, and keeps that order of samples")
         else:
             self._lay_out(layouts)
         self.per_epoch = math.ceil(self._places / self._batch)
         rounded = math.floor if self.is_earlier and args.dataloader_drop_last else math.ceil
         by_epochs = rounded(args.num_train_epochs * (self._places / self._batch))
         self.steps: int = args.max_steps if args.max_steps > 0 else by_epochs
-
-    def _lay_out_stream(self) -> None:
-        if self._args.max_steps <= 0:
-            raise ConfigError(f"max_steps is {self._args.max_steps}, and the data is a stream: set max_steps")
-        self._places = self._filled = self._args.max_steps * self._batch
-        self.differences.append("a stream that ends begins again within its step, without on_epoch_end")
-
-    def _lay_out_without_gaps(self) -> None:
-        self._places = self._filled = len(_sampler_of(self.loader))
-        self.differences.append("the job began with an earlier fthsdp, and keeps that order of samples")
 
     def _lay_out(self, layouts: list[dict[str, str]]) -> None:
         args = self._args

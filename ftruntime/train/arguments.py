@@ -1,7 +1,7 @@
 """Holds and checks the arguments of a Trainer, and declares the keys of its ``config``."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Final, Literal, TypedDict
 
 from torch import nn
@@ -111,6 +111,11 @@ class Arguments:
     scaler: GradScaler | None = None  # only an enabled one
     may_reset: Sequence[str] = ()
     within_replica: bool = False
+
+    @classmethod
+    def among(cls, variables: Mapping[str, Any]) -> Arguments:
+        """Pick the arguments from a constructor's local ``variables``."""
+        return cls(**{one.name: variables[one.name] for one in fields(cls) if one.name in variables})
 
     @final_refusals()
     def __post_init__(self) -> None:

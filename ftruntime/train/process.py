@@ -233,13 +233,13 @@ class RankProcess:
                 work = next(works, None)
             if work is None:
                 return
-            if self.entry.self_test is not None and work.plan is not None:
-                self.entry.self_test.before_step(work.plan)
-            if work.plan is not None and isinstance(self._feed, IndexedFeed) and self._feed.reuses_count:
-                self._check_count(work.plan.result().ledger)
-            if work.plan is not None:
-                self._check_folder(work.plan)
-            self._announce_update(work)
+            if (plan := work.plan) is not None:
+                if self.entry.self_test is not None:
+                    self.entry.self_test.before_step(plan)
+                if isinstance(self._feed, IndexedFeed) and self._feed.reuses_count:
+                    self._check_count(plan.result().ledger)
+                self._check_folder(plan)
+                self._announce_update(plan)
             if sums_in is not None:
                 sums_in.note_loop_stream()
             yield work
@@ -262,11 +262,10 @@ class RankProcess:
         if isinstance(self._feed, IndexedFeed) and self._feed.is_miscounted(ledger):
             restart_to_count(self._me, self.entry.key, self._feed.state.counted)
 
-    def _announce_update(self, work: Work) -> None:
+    def _announce_update(self, plan: Plan) -> None:
         """Let the leader compare the settings of the coming update with those of the other replicas."""
         driver = self.drivers[0]
-        plan = work.plan
-        if driver.rank.leader is not None and plan is not None:
+        if driver.rank.leader is not None:
             settings = update_settings(self.trainee, self._script.hooks.lr, plan.base.step)
             event = UpdateKnown(
                 plan, (*settings.items(), ("max_norm", repr(float(self._script.given.max_norm or 0))))

@@ -43,7 +43,7 @@ from .admission.self_test import SelfTest
 from .arguments import Arguments
 from .checkpoints._shared_folder import refuse_unshared
 from .checkpoints.dcp_storage import TorchShelf
-from .checkpoints.initial_state import adopt_initial_state, is_stored, keep_initial_state
+from .checkpoints.initial_state import adopt_initial_state, is_stored
 from .checkpoints.linking import link_unchanged
 from .configure import job_config
 from .execution import Execution
@@ -80,11 +80,6 @@ from .update import UpdateHooks
 
 ANY_DATA: Final = "0" * 16  # stands for the digest of data that may differ between processes
 REFUSED_STEPS: Final = 128  # of a run, in which a mistake of the script ends the job and discards its steps
-
-
-def is_only_replica(me: Environment) -> bool:
-    """Return whether the job has one replica, whose ranks keep their shards because it cannot shrink."""
-    return me.replicas == 1 and me.layouts is None
 
 
 def data_folder(place: Path | None, key: str) -> Path | None:
@@ -168,7 +163,8 @@ class StartUp:
             return Entry(me, self.phase, self.config)
         data_digest = self.config.initial_digest
         tell_trainee(trainee, me, self.config, script.ramp)
-        if is_only_replica(me) and takes_scales(trainee.place, self.config):
+        is_only_replica = me.replicas == 1 and me.layouts is None  # and it cannot shrink
+        if is_only_replica and takes_scales(trainee.place, self.config):
             trainee.in_place = body.gradients.job_buckets.has_one_scale = True
         trainee.norm_of_buckets = SquareNorm(trainee.groups, trainee.place, self._layout)
         self._execution = execution(me, trainee, self.config)
@@ -467,18 +463,14 @@ class StartUp:
         if feed.state is not None:
             feed.state.may_begin_anew = is_branch
         config = feed.configure(resumed.loaded.config, ranks)
+        if not is_branch:
+            return config
         digest = config.initial_digest if same_data else None
         program, parent, path = resumed.request.program, resumed.entry.run, resumed.loaded.path
-        if not is_branch or not (
-            feed.has_other_order
-            or (
-                program
-                and parent
-                and parent.program
-                and path
-                and program.has_other_data(parent.program, path, digest)
-            )
-        ):
+        differs = feed.has_other_order
+        if not differs and program and parent and parent.program and path:
+            differs = program.has_other_data(parent.program, path, digest)
+        if not differs:
             return config
         if self._script.ramp is not None:
             raise MisfitError(
@@ -563,7 +555,12 @@ class StartUp:
             shelf = named() if adopted else shelf
         if shelf is not None and self.config.origin.ledger and self._restarted_from is None:
             if not (is_stored(me, shelf) or link_unchanged(self.trainee, me, loaded, shelf.folder / INITIAL)):
-                keep_initial_state(self.trainee, shelf)
+                try:  # later restarts must not need the checkpoint from which the state has come
+                    shelf.write_initial()
+                except OSError as error:
+                    raise ConfigError(
+                        f"the job cannot store its initial state in {shelf.folder}: {error}"
+                    ) from None
         return shelf
 
     @property

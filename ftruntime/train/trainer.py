@@ -117,38 +117,9 @@ class Trainer(Job):
     ) -> None:
         with final_refusals():
             scaler = enabled_scaler(scaler)
-        given = Arguments(
-            model=model,
-            optimizer=optimizer,
-            data=data,
-            epochs=epochs,
-            max_damaged=max_damaged,
-            accumulation=accumulation,
-            batch=batch,
-            lr=lr,
-            scheduler=scheduler,
-            max_norm=max_norm,
-            state=state,
-            values_bytes=values_bytes,
-            buffers=buffers,
-            before_update=before_update,
-            after_update=after_update,
-            save_every=save_every,
-            save_last=save_last,
-            mesh=mesh,
-            job=job,
-            config=config,
-            warm_up=warm_up,
-            offload=offload,
-            audit=audit,
-            metrics=metrics,
-            losses=losses,
-            scaler=scaler,
-            may_reset=[may_reset] if isinstance(may_reset, str) else may_reset,
-            within_replica=within_replica,
-        )
-        self._given = given
-        self._begin(given)
+        may_reset = [may_reset] if isinstance(may_reset, str) else may_reset
+        self._given = Arguments.among(locals())
+        self._begin(self._given)
 
     def _inspect(self, given: Arguments) -> Inspected:
         model = one_module(given.model)

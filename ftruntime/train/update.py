@@ -1,24 +1,10 @@
 """Defines ``Update``, which describes an optimizer update to the script, and the script's update hooks."""
 
 from collections.abc import Callable, Mapping, Sequence
-from types import MappingProxyType
 from typing import Any, NamedTuple
 
 
-class _UpdateFields(NamedTuple):
-    step: int
-    loss: float
-    grad_norm: float
-    lr: float
-    weight: float
-    samples: int
-    damaged: int
-    replicas: int
-    skipped: bool
-    is_main: bool
-
-
-class Update(_UpdateFields):
+class Update(NamedTuple):
     """Describes one update over all replicas. Every rank gets the same values, except for ``is_main``.
 
     step:       The number of updates that the state contains afterwards.
@@ -37,23 +23,29 @@ class Update(_UpdateFields):
     sums:       The sum of value x weight for each of them.
     """
 
-    # These are no fields of the tuple, so that scripts which unpack it keep working.
-    metrics: Mapping[str, float] = MappingProxyType({})
-    sums: Mapping[str, float] = MappingProxyType({})
+    step: int
+    loss: float
+    grad_norm: float
+    lr: float
+    weight: float
+    samples: int
+    damaged: int
+    replicas: int
+    skipped: bool
+    is_main: bool
+    metrics: Mapping[str, float]
+    sums: Mapping[str, float]
 
 
 def stored_update(update: Update) -> list[Any]:
     """Return ``update`` as a serialisable list, without ``is_main``, which differs by rank."""
-    return [list(update[:-1]), dict(update.metrics), dict(update.sums)]
+    return [list(update[:-3]), dict(update.metrics), dict(update.sums)]
 
 
 def loaded_update(stored: list[Any]) -> Update:
     """Rebuild an update from ``stored_update``. ``is_main`` is false, since another process applied it."""
     fields, metrics, sums = stored
-    update = Update(*[*fields, False])
-    update.metrics = metrics
-    update.sums = sums
-    return update
+    return Update._make([*fields, False, metrics, sums])
 
 
 UpdateHook = Callable[[Update], object]

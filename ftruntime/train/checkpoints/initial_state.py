@@ -218,17 +218,6 @@ def is_stored(me: Environment, shelf: TorchShelf) -> bool:
         return False
 
 
-def keep_initial_state(trainee: TorchTrainee, shelf: TorchShelf) -> None:
-    """Store an initial state that came from a checkpoint, so that later lives do not need that checkpoint.
-
-    All ranks of the replica must call it. Raises ConfigError.
-    """
-    try:
-        shelf.write_initial()
-    except OSError as error:
-        raise ConfigError(f"the job cannot store its initial state in {shelf.folder}: {error}") from None
-
-
 def mark_start(starts: Path, me: Environment) -> Path:
     """Create a marker file for this life. Return the path of the file that names the job's initial state,
     which may not exist yet."""

@@ -32,7 +32,7 @@ from ftruntime.train.model.tensor_memory import local
 from ftruntime.train.state.state_tensor import PER_RANK
 
 from .shard_search import ShardSearch, Stage
-from .tensor_files import has_block_sums, is_stored_as, pieces_of, read_object, read_pieces
+from .tensor_files import blocks_of, is_stored_as, pieces_of, read_object, read_pieces
 
 EXTRA = "fthsdp.extras."  # prefix of the keys that hold the plain values of each rank
 GROUP_KEY = re.compile(r"optimizer\.(param_groups\w*)\.(\d+)\.(params|lr)")
@@ -80,13 +80,13 @@ class CheckpointReader:
             except OSError, BadCheckpoint:
                 check_format(self._folder)  # a newer format may have other checksums
                 raise
-            if is_numbered and (why := refusal_of_json(number, FORMAT)):
-                raise BadCheckpoint(f"{self._folder / NUMBER}: {why}")
             if not is_numbered:
                 check_format(self._folder)
-            self._format = (
-                msgspec.json.decode(number, type=Format) if is_numbered else format_of(self._folder)
-            )
+                self._format = format_of(self._folder)
+            elif why := refusal_of_json(number, FORMAT):
+                raise BadCheckpoint(f"{self._folder / NUMBER}: {why}")
+            else:
+                self._format = msgspec.json.decode(number, type=Format)
         # No checkpoint from before format 6 counts as one.
         self.is_original = self._first.checkpoint == f"{path.parent.name}/{path.name}"
         written_as = self._first.checkpoint.partition("/")[2]
@@ -121,11 +121,11 @@ class CheckpointReader:
                     read.add(rank)
                     search.take(self.index(rank), rank)
         for key in sorted(tensors, key=is_of_one_rank, reverse=True):
-            if key not in search.found.state_dict_metadata:
+            if key not in search.found:
                 raise OtherState(f"{self.name}: it has no tensor {key}")
             if parts := search.missing.get(key):
                 raise BadCheckpoint(f"{self.name}: it lacks a part of {key}, at {list(parts[0].starts)}")
-            if (stored := search.shape(key)) != tensors[key].shape:
+            if (stored := search.found[key].size) != tensors[key].shape:
                 raise OtherState(f"{self.name}: its {key} is {list(stored)}, not {list(tensors[key].shape)}")
         own = {local(tensors[key]).data_ptr() for key in held}
         pieces = [
@@ -151,7 +151,7 @@ class CheckpointReader:
         return [[groups.get(at, []) for at in range(max(groups) + 1)] for groups in stages.values()]
 
     def _verify_files(self, entries: Iterable[Any]) -> None:
-        whole = {entry.relative_path for entry in entries if not has_block_sums(entry)}
+        whole = {entry.relative_path for entry in entries if blocks_of(entry) is None}
         for name in sorted(whole - self._verified):  # its name contains the rank that wrote it
             expected = self._expected(name, int(name.split("_")[2]))
             self._compare(name, expected, checksum(self._folder / name, expected))

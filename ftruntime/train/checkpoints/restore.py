@@ -87,9 +87,10 @@ def load_state(
             stored, objects = _read_values(reader, near)
             values = edits.fitted(reader, near, stored, objects)
             is_edited = values is not stored or edits.has_other_keys
-        is_cut_anew = reader.ranks == ranks and (
-            other_mesh or not _has_own_shards(reader, names, state, position, edits)
-        )
+        is_cut_anew = other_mesh and reader.ranks == ranks
+        if reader.ranks == ranks and not other_mesh:
+            own = _by_key(names, state, position, NOT_PERSISTENT, edits)
+            is_cut_anew = not has_shards(reader.index(position), {key: own[key].tensor for key in own})
     is_cut_anew = bool(largest(is_cut_anew))
     skip = "" if all_buffers and not is_cut_anew else NOT_PERSISTENT
     unread = trainee.content.optimizer.deferrable() if defers and reader.is_original else set()
@@ -222,16 +223,13 @@ def _room_for(trainee: TorchTrainee) -> Bytes:
     return trainee.place.pool.take(sum(map(len, trainee.state())))
 
 
-def read_state(
-    names: Names, path: Path, state: Bytes, position: int, ranks: int, skip: str = "", held: Paths = ()
-) -> Bytes:
+def read_state(names: Names, path: Path, state: Bytes, position: int, ranks: int, held: Paths = ()) -> Bytes:
     """Fill ``state``, the state of rank ``position`` of ``ranks``, from checkpoint ``path``, and return it.
 
     If another number of ranks wrote the checkpoint, the state is valid only if this call succeeds at all
-    ranks. Tensors under the key ``skip`` are left as they are. Those in ``held`` are taken from the trainee
-    if it has the stored ones. Raises BadCheckpoint.
+    ranks. Tensors in ``held`` are taken from the trainee if it has the stored ones. Raises BadCheckpoint.
     """
-    _fill(CheckpointReader(path, is_listed=True), names, state, position, ranks, skip, held)
+    _fill(CheckpointReader(path, is_listed=True), names, state, position, ranks, "", held)
     return state
 
 
@@ -253,8 +251,8 @@ def _fill(
     edits: Edits | None = None,
     values: Bytes | None = None,
 ) -> bool:
-    """Fill ``state``, with the plain ``values`` if they are given. Return False if the script's frozen
-    weights have had to replace a damaged file."""
+    """Fill ``state`` except under the key ``skip``, with the plain ``values`` if they are given. Return False
+    if the script's frozen weights have had to replace a damaged file."""
     near, _ = _share(reader, position, ranks)
     parts = {
         key: part for key, part in _by_key(names, state, near, skip, edits).items() if part.path not in unread
@@ -302,13 +300,6 @@ def _by_key(names: Names, state: Bytes, position: int, skip: str, edits: Edits |
     return {
         ".".join(keys_of(part, position)): part for part in (edits.stored_parts(parts) if edits else parts)
     }
-
-
-def _has_own_shards(
-    reader: CheckpointReader, names: Names, state: Bytes, position: int, edits: Edits | None
-) -> bool:
-    parts = _by_key(names, state, position, NOT_PERSISTENT, edits)
-    return has_shards(reader.index(position), {key: part.tensor for key, part in parts.items()})
 
 
 def _buffer(reader: CheckpointReader, rank: int, key: str) -> Tensor:

@@ -57,13 +57,15 @@ def has_shards(index: Metadata, tensors: Mapping[str, Tensor]) -> bool:
 
 
 class ShardSearch:
-    """Searches a checkpoint's indexes for the shards needed to load ``tensors``; collects them in ``found``.
+    """Searches a checkpoint's indexes for the shards needed to load ``tensors``.
 
+    found:    for each flattened key, the stored shape and the overlapping shards
     missing:  for each flattened key, the tensor regions not found yet. A key stays until its shape is known
     """
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
-        self.found = Metadata({}, storage_data={})
+        self.found: dict[str, TensorStorageMetadata] = {}
+        self._items: dict[MetadataIndex, Any] = {}  # the index entry of each of those shards
         self.missing = {key: _boxes(tensor) for key, tensor in tensors.items()}
         self._tensors = tensors
         self._seen_at: dict[str, int] = {}
@@ -80,9 +82,9 @@ class ShardSearch:
                 place = MetadataIndex(key, chunk.offsets)
                 box = _box(chunk)
                 wanted = self.missing.get(key, ())
-                if any(part.overlap(box).numel for part in wanted) and place not in self.found.storage_data:
+                if any(part.overlap(box).numel for part in wanted) and place not in self._items:
                     kept.chunks.append(chunk)
-                    self.found.storage_data[place] = index.storage_data[place]
+                    self._items[place] = index.storage_data[place]
                     self.missing[key] = [rest for part in wanted for rest in part.without(box)]
             if not self.missing.get(key):
                 self.missing.pop(key, None)
@@ -93,19 +95,11 @@ class ShardSearch:
         The search for this tensor ends if no region of it is missing. It also ends if the stored ``shape`` is
         wrong; the checkpoint's reader reports that error.
         """
-        entries = self.found.state_dict_metadata
-        entry = entries.setdefault(key, TensorStorageMetadata(TensorProperties(), shape, []))
-        assert isinstance(entry, TensorStorageMetadata)
+        entry = self.found.setdefault(key, TensorStorageMetadata(TensorProperties(), shape, []))
         if shape != self._tensors[key].shape or not self.missing[key]:
             entry.size = shape
             del self.missing[key]
         return entry
-
-    def shape(self, key: str) -> Size:
-        """Return the stored shape of a tensor that was found."""
-        entry = self.found.state_dict_metadata[key]
-        assert isinstance(entry, TensorStorageMetadata)
-        return entry.size
 
     def overlaps(self) -> Iterator[tuple[Any, Box, Box, Tensor]]:
         """Yield what to copy from each stored shard that overlaps a local shard.
@@ -114,13 +108,12 @@ class ShardSearch:
         box of the overlap, and the view of the local tensor into which the overlap is loaded.
         """
         for key, tensor in self._tensors.items():
-            chunks = getattr(self.found.state_dict_metadata[key], "chunks", ())
             for box in _boxes(tensor):
                 shard_at = getattr(tensor, "__get_tensor_shard__", None)
                 shard = tensor if shard_at is None else shard_at(MetadataIndex(key, box.starts))
-                for chunk in chunks:
+                for chunk in self.found[key].chunks:
                     if (overlap := box.overlap(_box(chunk))).numel:
-                        entry = self.found.storage_data[MetadataIndex(key, chunk.offsets)]
+                        entry = self._items[MetadataIndex(key, chunk.offsets)]
                         yield entry, _box(chunk), overlap, shard.detach()[overlap.within(box)]
 
     def holders(self, layout: Sequence[Stage]) -> Iterator[int]:

@@ -22,7 +22,7 @@ from ftruntime.train.model.tensor_memory import bytes_of
 from ftruntime.train.state.frozen_weights import PartialCopy
 from ftruntime.train.state.state_tensor import PER_RANK, Part
 from ftruntime.train.state.trainee import TorchTrainee
-from ftruntime.train.state.training_state import unpack_values
+from ftruntime.train.state.training_state import PlainValues
 from ftruntime.train.torch_internals import tree_leaves
 
 
@@ -86,7 +86,7 @@ class Names:
         """Return complete state_dicts for ``state``: its tensors, the parameter groups, and the model's
         constants and tied names."""
         found = nested(self.parts(state), position)
-        numbers = unpack_values(state[-self.values_bytes :])[0]
+        numbers = PlainValues.of(state[-self.values_bytes :]).numbers
         found["optimizer"][self._groups_key] = [
             {**_storable(group), **given, "params": self._names_in(group)}
             for group, given in zip(self._optimizers.param_groups, numbers, strict=True)

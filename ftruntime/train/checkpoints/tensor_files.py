@@ -275,7 +275,7 @@ class Piece(NamedTuple):
 def pieces_of(entry: Any, stored: Box, wanted: Box, target: Tensor) -> Iterator[Piece]:
     """Yield the byte ranges to read in order to load the region ``wanted`` of a tensor into ``target``. The
     item ``entry`` holds the region ``stored``. Of a large item, only blocks with wanted rows are read."""
-    blocks = _blocks(entry)
+    blocks = blocks_of(entry)
     if blocks is None or not blocks.elements or entry.length <= BLOCK_BYTES or not stored.shape:
         at = entry.offset + blocks.elements if blocks is not None and blocks.elements else 0
         yield Piece(entry.offset, entry.offset + entry.length, entry, at, stored, wanted, target)
@@ -331,7 +331,7 @@ def _read_range(buffer: memoryview, folder: Path, pieces: Sequence[Piece]) -> No
     that cannot be read directly into a target are staged in ``buffer``."""
     first, last = pieces[0], pieces[-1]
     file = folder / first.entry.relative_path
-    blocks = _blocks(last.entry)
+    blocks = blocks_of(last.entry)
     ends_file = blocks is not None and blocks.is_last and last.end == last.entry.offset + last.entry.length
     size = last.end - first.start
     middles = [_middle(piece) for piece in pieces]
@@ -356,7 +356,7 @@ def _middle(piece: Piece) -> tuple[int, memoryview] | None:
     it. Returns None if there is no whole block, or if the file and the target lay the elements out
     differently.
     """
-    blocks = _blocks(piece.entry)
+    blocks = blocks_of(piece.entry)
     if blocks is None or not piece.elements or piece.wanted != piece.stored:
         return None
     before = (piece.entry.offset - piece.elements) % BLOCK_BYTES
@@ -380,14 +380,14 @@ def _complete(piece: Piece, content: memoryview, start: int, middle: memoryview)
     after = before + len(middle)
     target[:before] = head[len(head) - before :]
     target[after:] = tail[: len(target) - after]
-    return _fits(piece, head, middle, tail)
+    return _fits(piece.entry, piece.start, head, middle, tail)
 
 
 def _unpack(piece: Piece, content: memoryview) -> bool:
     """Copy ``content`` into the target tensor of ``piece`` if the checksums match; return whether they do."""
-    if not _fits(piece, content):
+    if not _fits(piece.entry, piece.start, content):
         return False
-    if (blocks := _blocks(piece.entry)) is not None and piece.elements:
+    if (blocks := blocks_of(piece.entry)) is not None and piece.elements:
         offset = piece.elements - piece.start
         flat = torch.frombuffer(content, dtype=blocks.dtype, count=piece.stored.numel, offset=offset)
         found = flat.view(piece.stored.shape)
@@ -397,13 +397,13 @@ def _unpack(piece: Piece, content: memoryview) -> bool:
     return True
 
 
-def _fits(piece: Piece, *parts: memoryview) -> bool:
-    """Whether the bytes of ``piece``, given as block-aligned ``parts``, match its stored checksums."""
-    if (blocks := _blocks(piece.entry)) is None:
+def _fits(entry: Any, start: int, *parts: memoryview) -> bool:
+    """Whether the block-aligned ``parts``, at ``start`` in the file, match the checksums of ``entry``."""
+    if (blocks := blocks_of(entry)) is None:
         return True  # in older formats the whole file has been verified
     views = (part[at : at + BLOCK_BYTES] for part in parts for at in range(0, len(part), BLOCK_BYTES))
     found = b"".join(map(xxhash.xxh3_64_digest, views))
-    first = (piece.start - piece.entry.offset) // BLOCK_BYTES
+    first = (start - entry.offset) // BLOCK_BYTES
     return blocks.sums.startswith(found, first * SUM_BYTES)
 
 
@@ -411,10 +411,7 @@ def read_object(folder: Path, entry: Any) -> Any:
     """Return the item ``entry`` that is no tensor. Raises OSError and BadCheckpoint."""
     file, content = folder / entry.relative_path, memoryview(bytearray(entry.length))
     read_into([content], file, entry.offset)
-    whole = Piece(
-        entry.offset, entry.offset + entry.length, entry, 0, Box((), ()), Box((), ()), torch.empty(0)
-    )
-    if not _fits(whole, content):
+    if not _fits(entry, entry.offset, content):
         raise BadCheckpoint(f"{file} is damaged: its checksum does not fit")
     return torch.load(io.BytesIO(content), weights_only=True)
 
@@ -424,7 +421,7 @@ def is_stored_as(tensor: Tensor, entry: Any) -> bool:
     stream: Any = _HashedItem(lambda content: None, xxhash.xxh3_128(), None)
     with _without_crc():
         torch.save(tensor if tensor.untyped_storage().nbytes() == tensor.nbytes else tensor.clone(), stream)
-    return (blocks := _blocks(entry)) is not None and blocks.sums == stream.sums()
+    return (blocks := blocks_of(entry)) is not None and blocks.sums == stream.sums()
 
 
 @contextmanager
@@ -437,11 +434,7 @@ def _without_crc() -> Iterator[None]:
         set_crc32_options(has_crc)
 
 
-def has_block_sums(entry: Any) -> bool:
-    """Whether ``entry`` has block checksums (since format 6), so it can be verified on its own."""
-    return _blocks(entry) is not None
-
-
-def _blocks(entry: Any) -> Blocks | None:
+def blocks_of(entry: Any) -> Blocks | None:
+    """Return the block checksums by which ``entry`` can be verified on its own, or None before format 6."""
     stored = getattr(entry, "blocks", None)
     return None if stored is None else Blocks(*stored)

@@ -28,7 +28,7 @@ class Markers:
         """Return the markers in ``folder``, or those of an earlier call if the storage answers late."""
 
         def list_them() -> None:
-            self._listed = {folder: _names(folder)}
+            self._listed = {folder: [file.name for file in folder.iterdir()]}
 
         with suppress(OSError):
             self._requests.unless_stalled(list_them)
@@ -47,14 +47,8 @@ def _create(marker: Path) -> None:
         marker.touch(exist_ok=False)
 
 
-def _names(folder: Path) -> list[str]:
-    if (remote := as_object(folder)) is not None:
-        return sorted(remote.sizes())
-    return [file.name for file in folder.iterdir()]
-
-
 def _delete_all(folder: Path) -> None:
     if (remote := as_object(folder)) is None:
         shutil.rmtree(folder, ignore_errors=True)
-    elif names := _names(folder):
+    elif names := sorted(remote.sizes()):
         remote.unlink_in_bulk(names)

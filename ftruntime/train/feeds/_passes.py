@@ -6,6 +6,7 @@ a loader that a pass has changed is used again. Any other is built anew, and can
 
 import pickle
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from ftruntime.observe import inform, say
 from ._generators import ALIKE, Generators, Seeding, SharedGenerators
 from ._pass_state import PassState, persistent_loader
 from ._worker_draws import with_worker_draws
-from .bookmarks import Past
+from .bookmarks import NO_PAST, Past
 from .content import fingerprint, quick_fingerprint, seeded
 from .loader_state import resumable, state_of
 from .shards import set_epoch, with_dataset
@@ -27,6 +28,7 @@ END: Final = object()
 _MIN_BRIEF_PASSES: Final = 4  # fewer first batches could be the same by chance
 
 
+@dataclass(eq=False)
 class Passes:
     """Reads the epochs of the loaders that ``make()`` builds. ``past`` is that of the first epoch to be read.
 
@@ -35,25 +37,19 @@ class Passes:
     Unless ``stored``, no bookmark keeps ``past``, so batches get the quick hash.
     """
 
-    def __init__(
-        self,
-        name: str,
-        make: Callable[[], Any],
-        carries: bool,
-        past: Past,
-        seeding: Seeding | None,
-        stored: bool,
-    ) -> None:
-        self._hash = fingerprint if stored else quick_fingerprint
-        self.generators = SharedGenerators(ALIKE) if seeding is None else Generators(seeding)
-        self._seeding = seeding
-        self._name = name
-        self._make = make
-        self._carries = carries
-        self._past = past
+    name: str
+    make: Callable[[], Any]
+    carries: bool
+    seeding: Seeding | None
+    stored: bool
+    _past: Past = NO_PAST
+
+    def __post_init__(self) -> None:
+        self._hash = fingerprint if self.stored else quick_fingerprint
+        self.generators = SharedGenerators(ALIKE) if self.seeding is None else Generators(self.seeding)
         self._loader: Any = None
         self._iterator: Iterator[Any] | None = None
-        self._has_changed = past.passes > 0
+        self._has_changed = self._past.passes > 0
         self.is_resumed = False  # whether the epoch has begun at a state
         self._is_loading = False  # until the first batch after ``load_state_dict``
         self._resumed_at: set[str | bytes] = set()  # the hash of that batch, and the dataset's state after it
@@ -74,7 +70,7 @@ class Passes:
 
     @property
     def has_shared_counter(self) -> bool:
-        return self._carries and self._loader is not None and self._watch.has_shared_counter
+        return self.carries and self._loader is not None and self._watch.has_shared_counter
 
     def state(self) -> bytes:
         return state_of(self._loader)
@@ -91,7 +87,7 @@ class Passes:
         for is_brief in [True, False] if wanted.firsts and wanted.passes >= _MIN_BRIEF_PASSES else [False]:
             if not is_brief and wanted.firsts:
                 inform(
-                    f"{self._name} changes as it is read, so its earlier epochs are read again: to save "
+                    f"{self.name} changes as it is read, so its earlier epochs are read again: to save "
                     "that time, give the dataset a set_epoch(), or a state_dict() that includes its epoch"
                 )
             self._loader, self._past = None, Past()
@@ -111,28 +107,28 @@ class Passes:
         is_new = self._loader is None
         if is_new:
             with self.generators.making():
-                self._loader = self._make()
+                self._loader = self.make()
             tie_workers(self._loader)
         with self.generators.beginning(epoch):
             set_epoch(self._loader, epoch)
-            if is_new and self._carries:
+            if is_new and self.carries:
                 self._loader = resumable(self._with_worker_seeds(self._loader, epoch))
-                if self._seeding is not None:
+                if self.seeding is not None:
                     self._loader = with_worker_draws(self._loader)
-                self._watch = PassState(self._loader, self._seeding)
+                self._watch = PassState(self._loader, self.seeding)
             elif is_new:
                 self._loader = resumable(self._loader)
-            if self._carries:
+            if self.carries:
                 self._watch.begin(epoch)
             if state:
                 self._loader.load_state_dict(pickle.loads(state))
-                self._is_loading = self._carries
+                self._is_loading = self.carries
             self._iterator = iter(self._loader)
 
     def _with_worker_seeds(self, loader: Any, epoch: int) -> Any:
         """Persistent workers keep the seed of the first epoch, also if a restart makes them in another."""
         persistent = persistent_loader(loader)
-        if self._seeding is None or persistent is None:
+        if self.seeding is None or persistent is None:
             return _with_later_seeds(loader, epoch)
         if persistent is loader:  # ``make`` may return the same one again
             persistent = loader = with_dataset(loader, loader.dataset)
@@ -152,7 +148,7 @@ class Passes:
                 pass
             self.begin(self._epoch)
             return self.read(0)
-        elif not offset and self._carries:
+        elif not offset and self.carries:
             self._past = self._past._replace(first=self._hash(content))
         elif content is END:
             self._check_length(offset)
@@ -161,8 +157,8 @@ class Passes:
     def end(self) -> None:
         """Close the epoch, and keep the loader if the next one may depend on it."""
         self._iterator = None
-        self._has_changed = self._carries and (self._has_changed or self._watch.has_changed())
-        if self._has_changed or (self._carries and self._watch.has_workers):
+        self._has_changed = self.carries and (self._has_changed or self._watch.has_changed())
+        if self._has_changed or (self.carries and self._watch.has_workers):
             passes, firsts, first = self._past
             self._past = Past(passes + 1, fingerprint([firsts, first]))
         else:
@@ -197,7 +193,7 @@ class Passes:
     def _check_length(self, length: int) -> None:
         if length == self._resumed_length:
             say(
-                f"epoch {self._epoch} of {self._name} has only {length} batches, as many as were left when "
+                f"epoch {self._epoch} of {self.name} has only {length} batches, as many as were left when "
                 "it resumed: let the state from load_state_dict apply to one pass only"
             )
         self._resumed_length = length - self._resumed_offset if self._resumed_offset else 0

@@ -15,6 +15,7 @@ import multiprocessing
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial, reduce
 from itertools import count, islice, pairwise
 from operator import or_
@@ -43,7 +44,6 @@ from ._pass_state import persistent_loader
 from ._passes import END, Passes
 from ._progress import Progress
 from ._rank_split import row_of
-from .bookmarks import NO_PAST
 from .content import leaves, quick_fingerprint, seeded
 from .workers import inner_loader
 
@@ -110,6 +110,7 @@ class _Reading(NamedTuple):
         return self.batches != other.batches or bool(self.drawn & self.apart(other))
 
 
+@dataclass(eq=False)
 class ShardSeeds:
     """Compares the first batches of two shards under several seeds. All ranks of a replica use it together.
 
@@ -121,30 +122,23 @@ class ShardSeeds:
     warnings:   what the user must check, after ``choose``
     """
 
-    def __init__(
-        self,
-        make: Callable[[int], Any],
-        make_all: Callable[[], Any] | None,
-        batch: int,
-        of_script: States,
-        part: int | None,
-        parts: int,
-    ) -> None:
+    make: Callable[[int], Any]
+    make_all: Callable[[], Any] | None
+    batch: int
+    of_script: States
+    part: int | None
+    parts: int
+
+    def __post_init__(self) -> None:
         self.warnings: list[str] = []
-        self._make = make
-        self._make_all = make_all
-        self._batch = batch
-        self._of_script = of_script
-        self._part = part
-        self._parts = parts
         self._alike: _Reading | None = None  # of this rank's own shard, with one seed for all shards
         self._trials = count(1)
         self._readings: dict[tuple[int, Seeding | None, int], _Reading] = {}
         self._progress = Progress()
 
     def choose(self) -> Seeding:
-        own = self._harmless() if self._part is None else self._as_the_ranks()
-        if self._part is None or largest(self._part):  # a dry run may have no process for a second share
+        own = self._harmless() if self.part is None else self._as_the_ranks()
+        if self.part is None or largest(self.part):  # a dry run may have no process for a second share
             self._warn_of_shared(own)
         return Seeding(0, own, self._seeded_in_the_pass() & ~own)
 
@@ -163,11 +157,11 @@ class ShardSeeds:
     def _as_the_ranks(self) -> Library:
         """Return the generators that would differ between the ranks of a plain loop."""
         with seeded():
-            set_states(self._of_script)
-            self._make(0)
+            set_states(self.of_script)
+            self.make(0)
             keys = present_keys()
         apart = differing(keys, self._of_part(0, keys, Keys))
-        is_shared = largest_each(*(bool(self._part) and library not in apart for library in Library))
+        is_shared = largest_each(*(bool(self.part) and library not in apart for library in Library))
         own = Library(sum(library for library, shared in zip(Library, is_shared, strict=True) if not shared))
         if not largest(bool(apart)):  # also in a dry run in which only one share has a process
             return NONE
@@ -212,16 +206,16 @@ class ShardSeeds:
         A stream that draws from a copy of a generator, or restores it, shows that only in its batches. So
         the ranks divide the seeds among them: eight ranks need one reading for all, and two need four.
         """
-        assert self._part is not None
+        assert self.part is not None
         if Library.TORCH in libraries:
             return True
-        shard = min(self._part, 1)
+        shard = min(self.part, 1)
         if self._alike is None:
             self._alike = self._observe(shard, Seeding(shard))
             self._remember(self._alike, NONE)
         if largest(libraries & self._alike.used):
             return True
-        seeds = [first + self._part for first in range(0, _SEEDS, self._parts)]
+        seeds = [first + self.part for first in range(0, _SEEDS, self.parts)]
         trials = [self._observe(shard, Seeding(seed, libraries)) for seed in seeds]
         if largest(any(trial.batches != self._alike.batches for trial in trials)):
             return True
@@ -231,7 +225,7 @@ class ShardSeeds:
     def _remember(self, reading: _Reading, own: Library) -> None:
         """Keep what the first two data-parallel ranks have read of their shards, each with its own seed."""
         for shard in (0, 1):
-            if found := first_given(_encoded(reading) if self._part == shard else ""):
+            if found := first_given(_encoded(reading) if self.part == shard else ""):
                 key = shard, Seeding(shard, own), _BATCHES
                 self._readings.setdefault(key, msgspec.json.decode(found.value, type=_Reading))
 
@@ -285,7 +279,7 @@ class ShardSeeds:
     def _swaps_rows(self, library: Library) -> bool:
         """Return whether the two shards begin with the same rows under two different seeds. That shows a
         shuffle of large files, in which they would meet only long after the sampled batches."""
-        batches = max(_BATCHES, -(-_SWAPPED_ROWS // self._batch))
+        batches = max(_BATCHES, -(-_SWAPPED_ROWS // self.batch))
         of_first: set[tuple[str, ...]] = set()
         of_second: set[tuple[str, ...]] = set()
         for seed in range(_SEEDS):
@@ -305,9 +299,9 @@ class ShardSeeds:
         without the split. So does a shuffle of more files than ``_swaps_rows`` can try."""
         first = self._read(0, library)
         is_split = self._read(0).batches != self._read(1).batches
-        if self._make_all is None or not is_split or first.drawn_later & first.apart(self._read(0)):
+        if self.make_all is None or not is_split or first.drawn_later & first.apart(self._read(0)):
             return False
-        whole = _Observer(self._make_all).read(Seeding(0, library), _BATCHES, self._batch)
+        whole = _Observer(self.make_all).read(Seeding(0, library), _BATCHES, self.batch)
         return of_first_rank(whole.batches) == first.batches
 
     def _read(self, shard: int, own: Library = NONE, batches: int = _BATCHES) -> _Reading:
@@ -317,11 +311,11 @@ class ShardSeeds:
         key = shard, seeding, batches
         if key not in self._readings:
             read = self._observe(shard, seeding, batches)
-            self._readings[key] = read if self._part is None else self._of_part(shard, read, _Reading)
+            self._readings[key] = read if self.part is None else self._of_part(shard, read, _Reading)
         return self._readings[key]
 
     def _observe(self, shard: int, seeding: Seeding | None, batches: int = _BATCHES) -> _Reading:
-        read = _Observer(partial(self._make, shard)).read(seeding, batches, self._batch)
+        read = _Observer(partial(self.make, shard)).read(seeding, batches, self.batch)
         purpose = "to find seeds with which replicas get different samples"
         self._progress.report(
             f"reading the stream's first batches {purpose}: {next(self._trials)} reads so far"
@@ -331,7 +325,7 @@ class ShardSeeds:
     def _of_part(self, part: int, own: Any, kind: Any) -> Any:
         """Return at all ranks the value ``own`` of the data-parallel rank ``part``. The others have read
         their loaders too, since these may use collectives. A dry run may have no process for that rank."""
-        found = first_given(_encoded(own) if self._part == part else "")
+        found = first_given(_encoded(own) if self.part == part else "")
         return of_first_rank(own) if found is None else msgspec.json.decode(found.value, type=kind)
 
 
@@ -367,7 +361,7 @@ class _Observer:
         return made
 
     def read(self, seeding: Seeding | None, wanted: int, batch: int) -> _Reading:
-        passes = Passes("the stream", self._observed, True, NO_PAST, seeding, stored=False)
+        passes = Passes("the stream", self._observed, True, seeding, stored=False)
 
         def point() -> _Point:
             with passes.generators.active():

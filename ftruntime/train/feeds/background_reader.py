@@ -14,6 +14,8 @@ import stat
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
+from functools import partial
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from typing import Any, NamedTuple
@@ -125,6 +127,13 @@ def _unshare(file: _OpenFile) -> None:
     os.close(own)
 
 
+def _unpinned(make: Callable[[], Any]) -> Any:
+    loader = make()
+    if hasattr(loader, "pin_memory"):
+        loader.pin_memory = False
+    return loader
+
+
 def _serve(
     make: Callable[[], ShardReader], pipe: Connection, tie: Callable[[int], None], files: list[_OpenFile]
 ) -> None:
@@ -138,7 +147,7 @@ def _serve(
         vars(vars(resource_tracker)["_resource_tracker"]).update(_fd=None, _pid=None)
         tie(0)
         reader = make()
-        reader.stop_pinning()  # nor does CUDA
+        reader = replace(reader, make=partial(_unpinned, reader.make))  # nor does CUDA
         while True:
             pipe.send_bytes(pickle.dumps(reader.get(pipe.recv())))
     except Exception as error:

@@ -75,15 +75,13 @@ def unchecked_feed(data: Any, epochs: int | None = None, max_damaged: int = 0) -
 
 
 def _iterated(loader: DataLoader[Any], batch: int) -> Feed:
-    dataset: Any = loader.dataset
     if not loader.in_order:
         raise ConfigError(
             "in_order is False, so the batches cannot be read again after a failure: set it to True"
         )
     if int(os.environ.get("WORLD_SIZE", "1")) % (parts := declared_parts(loader)):
         raise split_otherwise(parts)
-    name = f"the stream {type(dataset).__name__}"
-    return IteratedFeed(Sharded(LoaderCopies(loader), batch), True, name, loader)
+    return IteratedFeed(Sharded(LoaderCopies(loader), batch), loader)
 
 
 def _web_loader(data: Any, inner: DataLoader[Any]) -> Feed:

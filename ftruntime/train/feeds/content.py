@@ -16,6 +16,7 @@ import torch
 import xxhash
 
 from ftruntime.data.order import random_bits
+from ftruntime.train.state.seeds import random_state_kept
 
 SAMPLING_S: Final = 0.5  # every start samples the data, so slow storage is asked for fewer samples
 _PIECE_BYTES: Final = 1 << 19  # a copy of this size stays in the cache, and needs no new pages
@@ -27,14 +28,9 @@ _MOST_ITEMS: Final = 32  # of one container, which may hold all samples
 @contextmanager
 def seeded(*key: int) -> Iterator[None]:
     """Seed the global CPU generators of torch, NumPy and Python from ``key``, and restore them afterwards."""
-    states = torch.get_rng_state(), np.random.get_state(), random.getstate()
-    reseed(*key)
-    try:
+    with random_state_kept(torch.device("cpu")):
+        reseed(*key)
         yield
-    finally:
-        torch.set_rng_state(states[0])
-        np.random.set_state(states[1])
-        random.setstate(states[2])
 
 
 def reseed(*key: int) -> None:

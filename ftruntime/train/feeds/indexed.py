@@ -5,14 +5,14 @@ import copy
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from functools import partial
 from itertools import chain, groupby
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
-from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, TensorDataset
+from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 from ftruntime.data.order import Striping, random_bits
 from ftruntime.observe import say
@@ -351,9 +351,7 @@ class IndexedFeed(Feed):
             skips = [
                 (self._ramp.samples_before(first), self._ramp.samples_before(end)) for first, end in skips
             ]
-        elif (
-            self.repeats > 1
-        ):  # a skip may cover only some repeats of a batch, so the weights change after it
+        elif self.repeats > 1:  # a skip may cover only some repeats, so the weights change after the batch
             start, skips = max([start, *(end for _, end in skips)]), []
             start = -(-start // (self._global_batch * self.repeats)) * self._global_batch
         parts = [_id_of([len(d), _probe(d), mixture.seed, order.seed, shuffles]) for d in mixture.datasets]
@@ -552,8 +550,7 @@ class IndexedFeed(Feed):
         return batches
 
     def refresh(self) -> None:
-        if self._follow is not None:
-            self._run_follow()
+        self._run_follow()
         read, self._read_again = self._read_again, None
         if read is not None and self._attributes != self._present_attributes():
             self._without_agreement(read)
@@ -600,9 +597,9 @@ class IndexedFeed(Feed):
         self, ranges: Sequence[SampleRange], plan: Plan | None, skip: Callable[[list[Damage]], None]
     ) -> list[Batch]:
         assert self._prefetcher is not None, "the feed is not open"
-        wanted = list(self._numbers(ranges)) or [()] * (
-            self._ramp is not None
-        )  # a filler, if all slots are empty
+        wanted = list(self._numbers(ranges))
+        if not wanted and self._ramp is not None:
+            wanted = [()]  # a filler, since all slots are empty
         forecast = self._forecast(self._numbers(self._upcoming(plan)))
         results = self._prefetcher.get(list(map(self._request, wanted)), forecast)
         for batch, damages in results:
@@ -654,7 +651,9 @@ class IndexedFeed(Feed):
         loader.num_workers = min(loader.num_workers, 1)
         batches = _Reader(loader, self._order, self._seed, self.batch, 0, self._last_epoch, shared=False)
         first = tuple(range(min(self.batch, self._order.size)))
-        reader = Prefetcher(_Sampler(loader.dataset, self._order, batches), loader, self._sets_epochs, 1)
+        reader = Prefetcher(
+            partial(_hashes, loader.dataset, self._order, batches), loader, self._sets_epochs, 1
+        )
         try:  # only in a worker, since the script's own collator must not advance its generator
             answers = reader.get([(), first] if loader.num_workers else [()], iter(()))
         finally:
@@ -678,12 +677,9 @@ class IndexedFeed(Feed):
         found = {}
         with seeded(self._order.seed):
             for number in range(0, self._order.size, -(-self._order.size // _AUDITED)):
-                located: Any = self._order.locate(number)[1]
                 reseed(self._order.seed, number)
                 with suppress(Exception):
-                    index = located[0] if self._order.of_batches else located
-                    if index is not None:
-                        sample = self._loader.dataset[index]
+                    if (sample := _sample_of(self._loader.dataset, self._order, number)) is not None:
                         found[f"sample {number} of the first epoch"] = fingerprint(sample)
         return found
 
@@ -702,28 +698,20 @@ class IndexedFeed(Feed):
                 yield tuple(number for number in filled if not self._total or number < self._total)
 
 
-class _Sampler(Dataset[Any]):
-    """A dataset whose items are the hashes for ``IndexedFeed.sample``, so that a worker can compute them."""
-
-    def __init__(self, dataset: Any, order: Order | ReplayedOrder, batches: _Reader) -> None:
-        self._dataset = dataset
-        self._order = order
-        self._batches = batches
-
-    def __getitem__(self, batch: Numbers) -> dict[str, str]:
-        """Hash the collated ``batch``, or if that is empty, samples from all over the epoch."""
-        if batch:
-            return sampled(lambda name: self._batches[_Request(batch)][0], ["the batch"])
-        if isinstance(self._dataset, Mixture):  # by part, so that the hashes outlast a change of weights
-            parts = self._dataset.datasets
-            shares = [at * _GOLDEN % 1 for at in range(-(-_SAMPLED // len(parts)))]
-            places = [(part, int(share * len(one))) for share in shares for part, one in enumerate(parts)]
-            hashes = sampled(lambda place: parts[place[0]][place[1]], places).items()
-            return {f"sample {n} of dataset {part} of the mixture": found for (part, n), found in hashes}
-        size = self._order.size
-        numbers = dict.fromkeys([size - 1, *(int(at * _GOLDEN % 1 * size) for at in range(_SAMPLED - 1))])
-        read = partial(_sample_of, self._dataset, self._order)
-        return {f"sample {n} of the first epoch": found for n, found in sampled(read, numbers).items()}
+def _hashes(dataset: Any, order: Order | ReplayedOrder, read: _Reader, batch: Numbers) -> dict[str, str]:
+    """Hash the collated ``batch``, or if that is empty, samples from all over the epoch."""
+    if batch:
+        return sampled(lambda name: read(_Request(batch))[0], ["the batch"])
+    if isinstance(dataset, Mixture):  # by part, so that the hashes outlast a change of weights
+        parts = dataset.datasets
+        shares = [at * _GOLDEN % 1 for at in range(-(-_SAMPLED // len(parts)))]
+        places = [(part, int(share * len(one))) for share in shares for part, one in enumerate(parts)]
+        hashes = sampled(lambda place: parts[place[0]][place[1]], places).items()
+        return {f"sample {n} of dataset {part} of the mixture": found for (part, n), found in hashes}
+    size = order.size
+    numbers = dict.fromkeys([size - 1, *(int(at * _GOLDEN % 1 * size) for at in range(_SAMPLED - 1))])
+    hashed = sampled(partial(_sample_of, dataset, order), numbers)
+    return {f"sample {n} of the first epoch": found for n, found in hashed.items()}
 
 
 def _sample_of(dataset: Any, order: Order | ReplayedOrder, number: int) -> Any:
@@ -732,36 +720,29 @@ def _sample_of(dataset: Any, order: Order | ReplayedOrder, number: int) -> Any:
     return None if index is None else dataset[index]
 
 
-class _Reader(Dataset[Any]):
+@dataclass(eq=False)
+class _Reader:
     """Reads and collates one batch, in a worker process if the loader has workers. ``shared`` says that other
     ranks read the same batch."""
 
+    _loader: InitVar[DataLoader[Any]]
+    _order: Order | ReplayedOrder | Excerpt
+    _seed: int
+    _batch: int
+    _max_damaged: int
+    _last_epoch: int
+    shared: bool
     dataset_epoch: DatasetEpoch | None = None
-    confirms_changes = False
+    confirms_changes: bool = False
 
-    def __init__(
-        self,
-        loader: DataLoader[Any],
-        order: Order | ReplayedOrder | Excerpt,
-        seed: int,
-        batch: int,
-        max_damaged: int,
-        last_epoch: int,
-        shared: bool,
-    ) -> None:
+    def __post_init__(self, loader: DataLoader[Any]) -> None:
         self._dataset: Any = loader.dataset
         self._collate = loader.collate_fn
         self._batched = loader.batch_sampler is not None
-        self._order = order
-        self._seed = seed
-        self._batch = batch
-        self._max_damaged = max_damaged
         self._epoch = -1
-        self._last_epoch = last_epoch
-        self._shared = shared
         self._recovered = False  # a read of the present batch failed and then succeeded
 
-    def __getitem__(self, request: _Request) -> tuple[Batch | None, list[Damage]]:
+    def __call__(self, request: _Request) -> tuple[Batch | None, list[Damage]]:
         """Return a batch and its unreadable samples.
 
         If other ranks read the same batch, and a sample could be read only on a retry, the whole batch is
@@ -770,7 +751,7 @@ class _Reader(Dataset[Any]):
         for _ in range(_BATCH_ATTEMPTS):
             self._recovered = False
             result = self._collated(request.numbers, request.excerpt or self._order)
-            if not (self._shared and self._recovered):
+            if not (self.shared and self._recovered):
                 return result
         raise SampleError(f"reads of one batch failed in {_BATCH_ATTEMPTS} attempts: check the storage")
 

@@ -62,8 +62,7 @@ _OF_NEW_JOBS = {"own_seeds": 0, "later_seeds": 0, "checked": 1, "shares_wait": 0
 
 
 class IteratedFeed(Feed):
-    """Reads the shards of iterable data. ``is_whole`` says that the script gave one ``loader`` over all data,
-    and ``name`` is for messages."""
+    """Reads the shards of iterable data. ``loader`` is the script's, if it gave one over all data."""
 
     state: FeedState
     seeks = True
@@ -71,21 +70,15 @@ class IteratedFeed(Feed):
     _may_differ = False  # whether the job accepts data that differs between processes
     _share_ends: ShareEnds | None = None
 
-    def __init__(
-        self,
-        data: Sharded,
-        is_whole: bool = False,
-        name: str = "the Sharded data",
-        loader: DataLoader[Any] | None = None,
-    ) -> None:
+    def __init__(self, data: Sharded, loader: DataLoader[Any] | None = None) -> None:
         self._loader = loader
         self._of_script = present_states()
         self._seed_warnings: list[str] = []
         self._shares = 1  # into how many the loader splits itself: 1, or one for each data-parallel rank
-        self._name = name
+        self._name = "the Sharded data" if loader is None else f"the stream {type(loader.dataset).__name__}"
         self._data = data
         self.batch = data.batch_size
-        self._is_whole = is_whole
+        self._is_whole = loader is not None
         self._announces = False  # whether shards may be unequal, and this process has not said so yet
         self._share_has_ended = False
         self._folder: Path | None = None  # which all hosts reach
@@ -156,30 +149,18 @@ class IteratedFeed(Feed):
         )
 
     def _can_seek(self) -> bool:
-        return self._open_shard(0, Bookmarks(None, 1)).resumes(loads=self._is_whole)
+        return self._open_shard(0).resumes(loads=self._is_whole)
 
     def first_shape(self) -> tuple[int, ...]:
         shapes = (tuple(getattr(leaf, "shape", ())) for leaf in leaves(self._first))
         return max(shapes, key=math.prod, default=())
 
-    def _read_first_shard(self) -> None:
-        reader = self._open_shard(0, Bookmarks(None, 1))
-        self._first, _ = reader.get(0)
-        if reader.has_shared_counter:
-            self._seed_warnings.append(
-                f"holds a multiprocessing.Value, and if that is its epoch, all epochs are alike: {_SET_EPOCH}"
-            )
-
     def _read_first(self, ranks: int) -> bool:
         """Read the first batch, and find out whether the loader splits itself among the ``ranks``. Return
         whether every rank has got its batch from two loaders on the way."""
         loader = self._loader
-        if (
-            loader is not None
-            and self._carries
-            and self._config.ranks_per_replica > 1
-            and dist.is_initialized()
-        ):
+        has_ranks = self._config.ranks_per_replica > 1 and dist.is_initialized()
+        if loader is not None and self._carries and has_ranks:
             loader, is_known = for_rank(loader, self.part, ranks)
             self._data = dataclasses.replace(self._data, make=LoaderCopies(loader))
             seeding = self._seeding(0)
@@ -193,7 +174,13 @@ class IteratedFeed(Feed):
         elif loader is not None and (parts := declared_parts(loader)) > 1:
             raise split_otherwise(parts)
         else:
-            self._read_first_shard()
+            reader = self._open_shard(0)
+            self._first, _ = reader.get(0)
+            if reader.has_shared_counter:
+                self._seed_warnings.append(
+                    "holds a multiprocessing.Value, and if that is its epoch, all epochs are alike: "
+                    + _SET_EPOCH
+                )
         if self._is_new and (seeds := self._shard_seeds(ranks)) is not None:
             chosen = seeds.choose()
             self.state.values.update(own_seeds=int(chosen.own), later_seeds=int(chosen.later))
@@ -201,7 +188,7 @@ class IteratedFeed(Feed):
         has_repeated = False
         if self.state.values.get("own_seeds") and (self._is_new or self._is_whole):
             before = quick_fingerprint(self._first)
-            self._first, _ = self._open_shard(0, Bookmarks(None, 1)).get(0)
+            self._first, _ = self._open_shard(0).get(0)
             has_repeated = self._is_new and not largest(quick_fingerprint(self._first) != before)
         self._identity = fingerprint(self._first)
         if self._shares > 1:
@@ -305,9 +292,8 @@ class IteratedFeed(Feed):
         if self.has_one_reader and ledger:
             cursors = [self._number(*cursor) for cursor in enumerate(ledger)]
             self._reader(0).forget(lambda number: number < cursors[number % len(cursors)])
-        for stream in [s for s in self._readers if s not in self._own][
-            : -max(_MAX_FOREIGN_READERS, len(ranges))
-        ]:
+        foreign = [stream for stream in self._readers if stream not in self._own]
+        for stream in foreign[: -max(_MAX_FOREIGN_READERS, len(ranges))]:
             self._drop(stream)
         return batches
 
@@ -402,7 +388,7 @@ class IteratedFeed(Feed):
         found = {}
         for shard in range(self.part % self._shares, min(self._shards, _AUDITED_SHARDS), self._shares):
             with suppress(Exception):
-                first, _ = self._open_shard(shard, Bookmarks(None, 1)).get(0)
+                first, _ = self._open_shard(shard).get(0)
                 found[f"the first batch of shard {shard} of {self._shards}"] = fingerprint(first)
         return found
 
@@ -465,7 +451,8 @@ class IteratedFeed(Feed):
             "order": PassOrder(name, folder, remedy) if folder else None,
         }
 
-    def _open_shard(self, shard: int, bookmarks: Bookmarks) -> ShardReader:
+    def _open_shard(self, shard: int, bookmarks: Bookmarks | None = None) -> ShardReader:
+        bookmarks = bookmarks or Bookmarks(None, 1)
         make = partial(self._data.make, shard // self._stride, self._shards // self._stride)
         name = f"shard {shard} of {self._shards}"
         lengths = ShardLengths(self._folder_of("lengths"), self._shards, self._count)
@@ -478,8 +465,8 @@ class IteratedFeed(Feed):
         return self._open_shard(shard, self._bookmarks(shard)).count(epoch, begins, passes)
 
     def _check_repeats(self, shard: int) -> None:
-        first = self._open_shard(shard, Bookmarks(None, 1)).get(0)[0] if shard else self._first
-        again = self._open_shard(shard, Bookmarks(None, 1)).get(0)[0]
+        first = self._open_shard(shard).get(0)[0] if shard else self._first
+        again = self._open_shard(shard).get(0)[0]
         if quick_fingerprint(first) != quick_fingerprint(again):
             raise ConfigError(
                 "the loader begins with another batch each time it is built: give it a fixed seed"

@@ -3,7 +3,7 @@ wrong."""
 
 import pickle
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from multiprocessing.reduction import ForkingPickler
@@ -14,14 +14,16 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from .workers import start_method, tied
 
+Read = Callable[[Any], Any]
+
 
 class Prefetcher:
-    """Evaluates ``reader[request]`` at least ``depth`` requests ahead, with the worker settings of
+    """Evaluates ``reader(request)`` at least ``depth`` requests ahead, with the worker settings of
     ``loader``. The workers' seeds follow from ``seed``, unless that is 0. If the reader ``writes`` to the
     dataset, no worker shares its tensors."""
 
     def __init__(
-        self, reader: Dataset[Any], loader: DataLoader[Any], writes: bool, depth: int, seed: int = 0
+        self, reader: Read, loader: DataLoader[Any], writes: bool, depth: int, seed: int = 0
     ) -> None:
         generator = torch.Generator()  # or each restart would draw from the global generator
         if seed:
@@ -29,18 +31,18 @@ class Prefetcher:
         self._requests = _Requests()
         self.twin = partial(Prefetcher, reader, loader, writes, seed=seed)  # has its own workers
         workers: dict[str, Any] = {}
+        dataset = (_PrivateReader if writes else _WorkerReader)(reader, loader)
         if loader.num_workers:
-            reader = sent = (_PrivateReader if writes else _WorkerReader)(reader, loader)
             workers = {
                 "num_workers": loader.num_workers,
                 "prefetch_factor": max(loader.prefetch_factor or 2, -(-depth // loader.num_workers)),
                 "persistent_workers": True,
                 "timeout": loader.timeout,
                 "multiprocessing_context": start_method(loader),
-                "worker_init_fn": sent.start,
+                "worker_init_fn": dataset.start,
             }
         self._loader = DataLoader(
-            reader,
+            dataset,
             batch_size=None,
             sampler=self._requests,
             collate_fn=_unchanged,
@@ -96,13 +98,13 @@ def _unchanged(result: Any) -> Any:
 class _WorkerReader(Dataset[Any]):
     """Holds all that a worker gets of the script."""
 
-    def __init__(self, reader: Dataset[Any], loader: DataLoader[Any]) -> None:
+    def __init__(self, reader: Read, loader: DataLoader[Any]) -> None:
         self._reader = reader
         self._dataset = loader.dataset
         self._worker_init_fn = tied(loader.worker_init_fn)
 
     def __getitem__(self, request: Any) -> Any:
-        return self._reader[request]
+        return self._reader(request)
 
     def start(self, worker: int) -> None:
         object.__setattr__(get_worker_info(), "dataset", self._dataset)  # the script expects its own

@@ -26,10 +26,7 @@ class Order(NamedTuple):
     size: int
     seed: int
     index_at: Callable[[int, int], int | None]
-
-    @property
-    def of_batches(self) -> bool:
-        return False
+    of_batches: bool = False
 
     def total(self, epochs: int) -> int:
         return epochs * self.size
@@ -46,10 +43,8 @@ class Order(NamedTuple):
 
 def _generator_of(loader: Any) -> Any:
     """Return the ``generator=`` of ``loader`` or of its sampler, or None."""
-    batches = loader.batch_sampler
-    if batches is not None and _library_class(batches) != "BatchSampler":
+    if (sampler := sampler_of(loader)) is loader.batch_sampler:
         return loader.generator
-    sampler = loader.sampler if batches is None else batches.sampler
     # torchdata's samplers make themselves an unseeded generator.
     own = None if type(sampler).__module__.startswith("torchdata") else getattr(sampler, "generator", None)
     return own or loader.generator
@@ -57,10 +52,9 @@ def _generator_of(loader: Any) -> Any:
 
 def _shares_of(loader: Any) -> AllShares | None:
     """Return all shares of the loader's sampler, if it is the script's own and seems to split by rank."""
-    batches = loader.batch_sampler
-    if batches is not None and _library_class(batches) != "BatchSampler":
-        return all_shares(batches, loader.dataset, 0)
-    sampler, batch = (loader.sampler, 1) if batches is None else (batches.sampler, batches.batch_size)
+    if (sampler := sampler_of(loader)) is loader.batch_sampler:
+        return all_shares(sampler, loader.dataset, 0)
+    batch = getattr(loader.batch_sampler, "batch_size", 1)
     return None if _library_class(sampler) else all_shares(sampler, loader.dataset, batch)
 
 
@@ -70,12 +64,11 @@ def order_of(loader: Any, seed: int = 0, shares: AllShares | None = None) -> Ord
     if generator := _generator_of(loader):
         seed = generator.initial_seed()
     sampler = sampler_of(loader)
-    if sampler is loader.batch_sampler:
-        return ReplayedOrder(sampler if shares is None else shares, loader.dataset, seed, of_batches=True)
-    if (order := known_order(sampler, seed)) is not None:
+    of_batches = sampler is loader.batch_sampler
+    if not of_batches and (order := known_order(sampler, seed)) is not None:
         return order
-    whole = whole_batches_of(loader)
-    return ReplayedOrder(sampler if shares is None else shares, loader.dataset, seed, False, whole)
+    listed = sampler if shares is None else shares
+    return ReplayedOrder(listed, loader.dataset, seed, of_batches, whole_batches_of(loader))
 
 
 def sampler_of(loader: Any) -> Any:

@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import partial
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from ftruntime.observe import inform, say
@@ -30,6 +30,7 @@ class EpochPosition(NamedTuple):
     length: int
 
 
+@dataclass(eq=False)
 class ShardReader:
     """Reads the batches of one shard, and seeks when they are requested out of order. ``make()`` builds a new
     loader. The last ``kept`` batches are cached for retries.
@@ -45,41 +46,34 @@ class ShardReader:
     length:         the number of batches in the first epoch that this reader has seen end, or 0 until then
     """
 
-    length = 0
-    _is_exact = True  # until a state has failed to restore the loader
+    name: str
+    make: Callable[[], Any]
+    bookmarks: Bookmarks
+    kept: int
+    first: int = 0
+    stride: int = 1
+    others: Callable[[int, int, int, int], Iterator[int]] | None = None
+    carries: bool = True
+    seeding: Seeding | None = ALIKE
+    starts: Mapping[int, int] | None = None
+    order: PassOrder | None = None
 
-    def __init__(
-        self,
-        name: str,
-        make: Callable[[], Any],
-        bookmarks: Bookmarks,
-        kept: int,
-        first: int = 0,
-        stride: int = 1,
-        others: Callable[[int, int, int, int], Iterator[int]] | None = None,
-        carries: bool = True,
-        seeding: Seeding | None = ALIKE,
-        starts: Mapping[int, int] | None = None,
-        order: PassOrder | None = None,
-    ) -> None:
-        self._starts = starts
-        self._order = order
+    def __post_init__(self) -> None:
+        self.length = 0
+        self._is_exact = True  # until a state has failed to restore the loader
         self._ended_at = 0  # the offset at which the loader has ended
         self._marked = 0, 0  # the epoch of the last bookmark that was sought, and the number that begins it
-        self._seeding = seeding
-        self._carries = carries
-        self._others = others
+        self._rewind()
+
+    def _rewind(self, number: int = 0, epoch: int = 0, offset: int = 0, past: Past = NO_PAST) -> None:
+        self._number = number  # the position of the next batch
+        self._epoch = epoch
+        self._offset = offset
+        stored = bool(self.bookmarks.places)
+        self._passes = Passes(self.name, self.make, self.carries, self.seeding, stored, past)
         self._longer: Iterator[int] | None = None  # what ``others`` yields, once the loader has ended
         self._longest = 0  # the last of these
-        self._first = first
-        self._stride = stride
-        self._name = name
-        self._make = make
-        self._bookmarks = bookmarks
-        self._kept = kept
         self._recent: dict[int, tuple[Any, int]] = {}
-        self._number = self._epoch = self._offset = 0  # the position of the next batch
-        self._passes = Passes(name, make, carries, NO_PAST, seeding, bool(bookmarks.places))
 
     @property
     def past(self) -> Past:
@@ -92,7 +86,7 @@ class ShardReader:
 
     def leave_ended_epoch(self) -> bool:
         """Take back the dummy batches that ``starts`` now puts into a later epoch. Return whether any did."""
-        starts = self._starts or {}
+        starts = self.starts or {}
         epoch = min((one for one in starts if one > self._epoch), default=None)
         if self._longer is None or epoch is None or starts[epoch] >= self._number:
             return False
@@ -105,11 +99,6 @@ class ShardReader:
             passes = self.past.passes and self.past.passes + epoch - self._epoch - 1
             self._rewind(starts[epoch], epoch, past=Past(passes))
         return True
-
-    def stop_pinning(self) -> None:
-        """Build loaders without ``pin_memory`` from now on, and go back to the start."""
-        self._make = partial(_unpinned, self._make)
-        self._rewind()
 
     def get(self, number: int, since: float = math.inf) -> tuple[Any, int]:
         """Return the content and the epoch of batch ``number``, after a ``seek`` if it needs one.
@@ -131,7 +120,7 @@ class ShardReader:
     def _get(self, number: int, since: float) -> tuple[Any, int]:
         for _ in self.seek(number, since):
             pass
-        number = number * self._stride + self._first
+        number = number * self.stride + self.first
         if number not in self._recent:
             self._next()
         return copy.deepcopy(self._recent[number])
@@ -140,23 +129,23 @@ class ShardReader:
         """Read to the end of ``epoch``, whose first batch has the number ``begins``, and yield the running
         count of its batches. It depends on so many earlier ``passes``. This uses the reader up."""
         self._rewind(begins, epoch, past=Past(passes))
-        mark = self._bookmarks.newest(math.inf)
+        mark = self.bookmarks.newest(math.inf)
         while mark is not None and mark.epoch > epoch:
-            mark = self._bookmarks.newest(mark.number - mark.offset - 1)
+            mark = self.bookmarks.newest(mark.number - mark.offset - 1)
         if mark is not None and mark.epoch == epoch:
             yield mark.offset + 1
             if not self._restore(mark):
                 self._rewind(begins, epoch, past=mark.past)
         if not self._passes.is_open:
             yield from (0 for _ in self._recall())
-            self._start()
+            self._passes.begin(self._epoch)
         while self._read() is not END:
             self._advance(IDLE)
             yield self._offset
 
     def forget(self, is_trained: Callable[[int], bool]) -> None:
         """Drop the cached batches whose numbers are trained."""
-        self._recent = {n: batch for n, batch in self._recent.items() if not is_trained(n // self._stride)}
+        self._recent = {n: batch for n, batch in self._recent.items() if not is_trained(n // self.stride)}
 
     @property
     def has_shared_counter(self) -> bool:
@@ -178,15 +167,15 @@ class ShardReader:
     def seek(self, number: int, since: float = math.inf) -> Iterator[None]:
         """Go to batch ``number``, and yield after each batch on the way. Those from ``since`` on are still
         needed, so they are read and cached, as far as ``kept`` allows."""
-        since = min(max(since, number - self._kept), number) * self._stride + self._first
-        number = number * self._stride + self._first
+        since = min(max(since, number - self.kept), number) * self.stride + self.first
+        number = number * self.stride + self.first
         if number in self._recent:
             return
         if number < self._number:
             self._rewind()
-        mark = self._bookmarks.newest(since) if since - self._number >= self._bookmarks.every else None
+        mark = self.bookmarks.newest(since) if since - self._number >= self.bookmarks.every else None
         if mark is not None and mark.past.passes and not mark.offset:  # it has no state
-            mark = self._bookmarks.newest(mark.number - 1) or mark
+            mark = self.bookmarks.newest(mark.number - 1) or mark
         if mark is not None and mark.number >= self._number and not self._jump(mark):
             yield from self._read_up_to(mark)
         yield from self._skip_to(number, save=True)
@@ -204,9 +193,9 @@ class ShardReader:
         if fingerprint(self._next(save=False)) == mark.fingerprint:
             return
         if not mark.past.firsts:
-            places = " and ".join(map(str, self._bookmarks.places))
+            places = " and ".join(map(str, self.bookmarks.places))
             raise ConfigError(
-                f"batch {mark.number} of {self._name} differs from the one that was trained: seed the "
+                f"batch {mark.number} of {self.name} differs from the one that was trained: seed the "
                 f"loader, or delete {places} if the data was changed on purpose"
             )
         self._rewind()  # brief passes may have seemed to be enough
@@ -219,7 +208,7 @@ class ShardReader:
             return False
         self._is_exact = self._restore(mark)
         if not self._is_exact:
-            say(f"load_state_dict does not restore {self._name} exactly: reading its epoch again")
+            say(f"load_state_dict does not restore {self.name} exactly: reading its epoch again")
             self._rewind()
         return self._is_exact
 
@@ -230,7 +219,7 @@ class ShardReader:
             return False
         self._rewind(mark.number, mark.epoch, mark.offset, mark.past)
         try:
-            self._start(mark.state)
+            self._passes.begin(self._epoch, mark.state)
             self._passes.generators.load(mark.generators)
             content = self._read()  # an end that comes too early must not count as the shard's
             if content is not END and fingerprint(content) == mark.fingerprint:
@@ -241,15 +230,6 @@ class ShardReader:
                 raise
         return False
 
-    def _rewind(self, number: int = 0, epoch: int = 0, offset: int = 0, past: Past = NO_PAST) -> None:
-        self._number = number
-        self._epoch = epoch
-        self._offset = offset
-        stored = bool(self._bookmarks.places)
-        self._passes = Passes(self._name, self._make, self._carries, past, self._seeding, stored)
-        self._longer = None
-        self._recent.clear()
-
     def _skip_to(self, number: int, save: bool) -> Iterator[None]:
         yield from self._recall()
         reported = time.monotonic()
@@ -258,20 +238,17 @@ class ShardReader:
             yield
             if time.monotonic() - reported > _PROGRESS_SECONDS:
                 reported = time.monotonic()
-                inform(f"seeking in {self._name}: batch {self._number} of {number}")
+                inform(f"seeking in {self.name}: batch {self._number} of {number}")
 
     def _recall(self) -> Iterator[None]:
         with self._as_sample_errors():
             yield from self._passes.recall(self._epoch)
 
-    def _start(self, state: bytes = b"") -> None:
-        self._passes.begin(self._epoch, state)
-
     def _next(self, save: bool = True) -> Any:
         if not self._passes.is_open:
-            self._start()
+            self._passes.begin(self._epoch)
         has_ended = self._longer is not None
-        due = save and not has_ended and self._bookmarks.due(self._number - self._first)
+        due = save and not has_ended and self.bookmarks.due(self._number - self.first)
         state = self._passes.state() if due and self._offset else b""
         content = END if has_ended else self._read()
         if content is END and self._waits():
@@ -284,10 +261,10 @@ class ShardReader:
             return self._next(save)
         else:
             # After a state was loaded, rare draws in a worker may differ although the order is the same.
-            if self._offset in COMPARED_OFFSETS and save and self._order and not self._passes.is_resumed:
-                self._order.compare(self._epoch, self._offset, content)
+            if self._offset in COMPARED_OFFSETS and save and self.order and not self._passes.is_resumed:
+                self.order.compare(self._epoch, self._offset, content)
             if due:
-                self._bookmarks.save(self._bookmark(state, content))
+                self.bookmarks.save(self._bookmark(state, content))
         self._advance(content)
         return content
 
@@ -296,9 +273,9 @@ class ShardReader:
         return Bookmark(*position, state, fingerprint(content), self.past, self._passes.generators.dump())
 
     def _advance(self, content: Any) -> None:
-        if self._number % self._stride == self._first:
+        if self._number % self.stride == self.first:
             self._recent[self._number] = copy.deepcopy(content), self._epoch
-            self._recent.pop(self._number - self._kept * self._stride, None)
+            self._recent.pop(self._number - self.kept * self.stride, None)
         self._number += 1
         self._offset += 1
 
@@ -306,18 +283,18 @@ class ShardReader:
         """Return whether this shard, at the end of its epoch, must wait because another has more batches."""
         if not self._offset:
             raise ConfigError(
-                f"{self._name} has no batch in epoch {self._epoch}: build a new loader each time, with "
+                f"{self.name} has no batch in epoch {self._epoch}: build a new loader each time, with "
                 "data for every shard"
             )
         if self._longer is None:
             self.length = self.length or self._offset
             begins = self._number - self._offset
             ended = self._epoch, begins, self._offset, self.past.passes
-            self._longer = self._others(*ended) if self._others else iter(())
+            self._longer = self.others(*ended) if self.others else iter(())
             self._longest, self._ended_at = 0, self._offset
-        if self._starts is not None:
+        if self.starts is not None:
             marked = self._marked[1] if self._marked[0] == self._epoch + 1 else math.inf
-            return self._number < self._starts.get(self._epoch + 1, marked)
+            return self._number < self.starts.get(self._epoch + 1, marked)
         if self._longest <= self._offset:
             self._longest = next((length for length in self._longer if length > self._offset), 0)
         return self._longest > self._offset
@@ -333,16 +310,9 @@ class ShardReader:
         except Exception as error:
             cause = str(error).strip().rpartition("\n")[2]
             raise SampleError(
-                f"batch {self._number} of {self._name} cannot be read ({type(error).__name__}: {cause}): "
+                f"batch {self._number} of {self.name} cannot be read ({type(error).__name__}: {cause}): "
                 "repair the data, or skip the sample inside the dataset"
             ) from error
-
-
-def _unpinned(make: Callable[[], Any]) -> Any:
-    loader = make()
-    if hasattr(loader, "pin_memory"):
-        loader.pin_memory = False
-    return loader
 
 
 def _may_pass(error: Exception) -> bool:

@@ -111,14 +111,9 @@ def state_like(value: Any, param: Tensor) -> Any:
     return local(value).clone() if isinstance(value, Tensor) else value
 
 
-def parameters_of_parts(trainee: TorchTrainee) -> list[Tensor | None]:
-    """Return, for each tensor of the training state, the parameter that it belongs to, or None."""
-    return trainee.content.owners
-
-
 def parameters_of_views(trainee: TorchTrainee) -> list[Tensor | None]:
     """Return, for each view in ``trainee.state()``, the parameter that it belongs to, or None."""
-    pairs = zip(trainee.tensors, parameters_of_parts(trainee), strict=True)
+    pairs = zip(trainee.tensors, trainee.content.owners, strict=True)
     return [*(param for tensor, param in pairs if tensor.numel()), None]
 
 

@@ -2,7 +2,7 @@
 its own part of the process's training state."""
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import Plan
@@ -12,8 +12,6 @@ from ftruntime.train.state.trainee import TorchTrainee
 from .equivalence import digest_of
 from .masters import parameters_of_views, unsharded_views
 from .model_link import ModelLink
-
-T = TypeVar("T")
 
 
 class JointTrainee:
@@ -67,7 +65,7 @@ class PositionTrainee:
         }
         self.square_norm = SquareNorm(masters.buckets[position], joint.trainee.place, masters)
 
-    def _own(self, by_view: Sequence[T]) -> list[T]:
+    def _own[T](self, by_view: Sequence[T]) -> list[T]:
         return [item for view, item in enumerate(by_view) if view not in self._foreign]
 
     def state(self) -> list[Any]:

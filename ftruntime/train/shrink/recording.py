@@ -1,12 +1,10 @@
 """Runs a rank of a full-size replica in a job whose replicas may continue with fewer GPUs. Before joining the
 job, it saves the replica's layout and allowed smaller sizes, which a restart on fewer GPUs needs."""
 
-import hashlib
 from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
-import torch.distributed as dist
 
 from ftruntime.control.shrink_rules import ShrinkRules, read_rules, write_rules
 from ftruntime.driver import Work
@@ -15,7 +13,7 @@ from ftruntime.observe import say
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.boxes import shardings_of
-from ftruntime.train.model.replica_collectives import gathered
+from ftruntime.train.model.replica_collectives import distinct, gathered
 from ftruntime.train.process import RankProcess
 from ftruntime.train.start_up import Script
 
@@ -74,13 +72,12 @@ class RecordingProcess(RankProcess):
         trainee = self.trainee
         numbers = {param: at for at, param in enumerate(self._params.values())}
         buckets = [[(numbers[p.param], p.start) for p in group.pieces] for group in trainee.groups]
-        kinds, kind_of = _distinct(
-            msgspec.msgpack.encode(PositionKind(msgspec.to_builtins(self.config), buckets))
-        )
+        own = msgspec.msgpack.encode(PositionKind(msgspec.to_builtins(self.config), buckets))
+        kinds = [held.value for held in distinct(own)]
         return WholeLayout(
             shardings=self._shardings,
             kinds=[msgspec.msgpack.decode(kind, type=PositionKind) for kind in kinds],
-            kind_of=kind_of,
+            kind_of=gathered(kinds.index(own)),
             digests=b"".join(gathered(digest_of(trainee.place, trainee.state()))),
             batch=self._feed.batch,
             batch_ranks=self._layout.batch_ranks,
@@ -95,18 +92,3 @@ class RecordingProcess(RankProcess):
         shards = gradient_shards(self.trainee.groups, weighted(work.grads, work.scales), self.trainee.place)
         ordered = [shards.get(param) for param in self._params.values()]
         return Probe(work.ranges, probed(ordered, self._shardings, self._layout))
-
-
-def _distinct(own: bytes) -> tuple[list[bytes], list[int]]:
-    """Gather ``own`` from all ranks, sending each distinct value only once. Return the distinct values, and
-    for each rank the index of its value."""
-    digests = gathered(hashlib.blake2b(own, digest_size=16).digest())
-    values = list[bytes]()
-    index_of = dict[bytes, int]()
-    for rank, digest in enumerate(digests):
-        if digest not in index_of:
-            index_of[digest] = len(values)
-            value = [own]
-            dist.broadcast_object_list(value, rank)
-            values += value
-    return values, [index_of[digest] for digest in digests]

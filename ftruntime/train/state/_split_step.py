@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor
 
 from ftruntime.train.model.tensor_memory import local
 
-from .overlapped_step import give
+from .partial_steps import in_turns
 
 PARTS: Final = 16  # or more, if there are many tensors
 PART_TENSORS: Final = 64  # on average at most, since DTensor's first dispatch is quadratic in a list's length
@@ -42,15 +42,11 @@ class SplitStep:
             if not self._fits_as_before():  # it has needed more than the cache, which may not stay free
                 self._whole_at = None
             return
-        pairs = [(params, [param.grad for param in params]) for params in calls]
-        for params in calls:
-            give(params, [None] * len(params))
-        for params, grads in pairs:
-            give(params, grads)
+        grads = [(param, param.grad) for params in calls for param in params]
+        for _ in in_turns(calls):
             self._optimizer.step()
-            give(params, [None] * len(params))
-        for params, grads in pairs:
-            give(params, grads)
+        for param, grad in grads:
+            param.grad = grad
 
     def _fits_as_before(self) -> bool:
         """Return whether the memory is as it was for the last whole step. The GPU idles during a new plan."""

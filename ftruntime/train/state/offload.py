@@ -7,6 +7,7 @@ the previous bucket's state back to the host. The device thus holds the state of
 
 from collections import deque
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
@@ -14,42 +15,28 @@ from torch import Tensor, nn
 from ftruntime.train.model.bucket_groups import local
 from ftruntime.train.model.copy_lanes import Copied, CopyQueue, Pairs
 
-from .overlapped_step import give
+from .partial_steps import in_turns
 
 State = list[tuple[Tensor, str, Tensor]]  # a parameter, a key of its state, and the tensor
 
 
+@dataclass(eq=False)
 class Offload:
     """Steps ``optimizer`` bucket by bucket, with the same bits as one step of all parameters.
 
     The optimizer must treat each parameter independently, as all of torch's do except LBFGS.
 
     buckets:  the parameters of each bucket
-    homes:    a host buffer for each state tensor that the optimizer has or will create. By default, buffers
-              are allocated only for the tensors that it has now
+    homes:    a host buffer for each state tensor that the optimizer has or will create
     """
 
-    def __init__(
-        self,
-        optimizer: torch.optim.Optimizer,
-        buckets: Sequence[Sequence[nn.Parameter]],
-        queue: CopyQueue,
-        homes: Mapping[Tensor, Mapping[str, Tensor]] | None = None,
-    ) -> None:
-        self._optimizer = optimizer
-        self._buckets = buckets
-        self._queue = queue
-        if homes is None:
-            homes = {
-                param: {
-                    k: queue.home(v)
-                    for k, v in state.items()
-                    if torch.is_tensor(v) and v.device == param.device
-                }
-                for param, state in optimizer.state.items()
-            }
-        self._homes = homes
-        for bucket in range(len(buckets)):
+    optimizer: torch.optim.Optimizer
+    buckets: Sequence[Sequence[nn.Parameter]]
+    queue: CopyQueue
+    homes: Mapping[Tensor, Mapping[str, Tensor]]
+
+    def __post_init__(self) -> None:
+        for bucket in range(len(self.buckets)):
             self._use(self._at_home(bucket))
         self._here: dict[int, tuple[State, Copied]] = {}  # state that is on the device, or on its way there
         self._leaving: deque[tuple[State, Copied]] = deque()  # state that is on its way home
@@ -58,17 +45,17 @@ class Offload:
         """Return the host copies of the state that the optimizer has so far for ``bucket``."""
         return [
             (param, key, home)
-            for param in self._buckets[bucket]
-            for key, home in self._homes.get(param, {}).items()
-            if torch.is_tensor(self._optimizer.state.get(param, {}).get(key))
+            for param in self.buckets[bucket]
+            for key, home in self.homes.get(param, {}).items()
+            if torch.is_tensor(self.optimizer.state.get(param, {}).get(key))
         ]
 
     def prefetch(self, bucket: int = 0) -> None:
         """Start copying the state of ``bucket`` to the device."""
-        if bucket < len(self._buckets) and bucket not in self._here:
+        if bucket < len(self.buckets) and bucket not in self._here:
             home = self._at_home(bucket)
             here = [(p, key, torch.empty_like(value, device=p.device)) for p, key, value in home]
-            self._here[bucket] = here, self._queue.copy(_pairs(here, home))
+            self._here[bucket] = here, self.queue.copy(_pairs(here, home))
 
     def settle(self) -> None:
         """Wait until all state is back in host memory, where it may be read or replaced."""
@@ -84,27 +71,18 @@ class Offload:
 
     def step(self) -> None:
         """Take one step on the parameters' present gradients. Only ``settle`` waits for the device."""
-        grads = [[param.grad for param in params] for params in self._buckets]
-        for params in self._buckets:
-            give(params, [None] * len(params))
-        for bucket in range(len(self._buckets)):
-            self._update(bucket, grads[bucket])
-
-    def _update(self, bucket: int, grads: Sequence[Tensor | None]) -> None:
-        """Step the parameters of ``bucket``, and start copying their state back to the host."""
-        self.prefetch(bucket)
-        here, arrived = self._here.pop(bucket)
-        arrived.before_next()
-        self._free_but_one()
-        self.prefetch(bucket + 1)
-        give(self._buckets[bucket], grads)
-        self._use(here)
-        self._optimizer.step()
-        home = self._at_home(bucket)
-        new = [(param, key, self._optimizer.state[param][key]) for param, key, _ in home]
-        self._use(home)
-        give(self._buckets[bucket], [None] * len(grads))
-        self._leaving.append((new, self._queue.copy(_pairs(home, new))))
+        for bucket in in_turns(self.buckets):
+            self.prefetch(bucket)
+            here, arrived = self._here.pop(bucket)
+            arrived.before_next()
+            self._free_but_one()
+            self.prefetch(bucket + 1)
+            self._use(here)
+            self.optimizer.step()
+            home = self._at_home(bucket)
+            new = [(param, key, self.optimizer.state[param][key]) for param, key, _ in home]
+            self._use(home)
+            self._leaving.append((new, self.queue.copy(_pairs(home, new))))
 
     def _free_but_one(self) -> None:
         """Free the device memory of the buckets whose optimizer state is being copied to the host, except for
@@ -115,7 +93,7 @@ class Offload:
 
     def _use(self, state: State) -> None:
         for param, key, value in state:
-            self._optimizer.state[param][key] = value
+            self.optimizer.state[param][key] = value
 
 
 def _pairs(targets: State, sources: State) -> Pairs:

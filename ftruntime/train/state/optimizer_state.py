@@ -19,12 +19,11 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import local
-from ftruntime.train.model.tensor_memory import inner_tensors
+from ftruntime.train.model.tensor_memory import inner_tensors, local
 
 from ._unread_moments import LazyEntry, UnreadMoments, plain_entry
 from .optimizer_cells import Cell, Cells
-from .optimizer_trial import Trial, address_of, is_laid_out_like, slot_key
+from .optimizer_trial import Trial, address_of, slot_key
 from .optimizers import Optimizers, Options, options, set_options
 from .outlines import Outline, tensors_in
 from .plain_values import pack
@@ -69,7 +68,6 @@ class OptimizerState:
         trial = Trial(optimizers, self._cells, [*trained, *outside])
         self._slots = trial.slots
         self._numbers = trial.numbers
-        self._layouts = trial.layouts
         self._trial_outlines = trial.outlines
         self._has_own_counters = trial.has_own_counters
         self._initial = self._outlines = trial.initial
@@ -225,8 +223,7 @@ class OptimizerState:
             )
         slot = self._slots[number]
         if slot.tensor is not tensor:
-            fits = is_laid_out_like(tensor, self._layouts[number])
-            slot.tensor = tensor if fits else slot.zeros().copy_(tensor.detach())
+            slot.tensor = tensor if slot.fits(tensor) else slot.zeros().copy_(tensor.detach())
         return number
 
     def _tensor(self, number: int) -> Tensor:
@@ -369,12 +366,8 @@ class OptimizerState:
         tensors, by parameter and path."""
         plain = all(next(inner_tensors(self._tensor(at)))[0] == "" for at in range(len(self._slots)))
         nested = any("." in slot.path for slot in self._slots)
-        if (
-            not plain
-            or nested
-            or self._has_own_counters
-            or None in (owner for _, _, owner in self._described)
-        ):
+        has_owners = all(owner is not None for _, _, owner in self._described)
+        if not (plain and has_owners) or nested or self._has_own_counters:
             raise ConfigError(
                 f"offload=True steps each bucket by itself, and {self._optimizers.name} keeps more than "
                 "plain tensors for each parameter: leave offload out"

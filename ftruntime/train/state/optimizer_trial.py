@@ -7,7 +7,6 @@ of an optimizer (``optimizer_cells``), and an *outline* is its serialisable desc
 
 import io
 import pickle
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
@@ -18,8 +17,7 @@ import torch
 from torch import Tensor, nn, optim
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.bucket_groups import local
-from ftruntime.train.model.tensor_memory import inner_tensors, is_dense, memory_order, zeros_maker
+from ftruntime.train.model.tensor_memory import inner_tensors, is_dense, local, memory_order, zeros_maker
 from ftruntime.train.torch_internals import tree_leaves
 
 from .objects import same
@@ -44,6 +42,12 @@ class Slot:
         self.path = path
         self.zeros = zeros_maker(like)
         self.tensor: Tensor | None = None
+        self._layout = _layout_of(like)
+
+    def fits(self, tensor: Tensor) -> bool:
+        """Return whether ``tensor`` is dense, and lies in memory as it did in the trial."""
+        is_whole = all(is_dense(local(inner)) for _, inner in inner_tensors(tensor))
+        return is_whole and _layout_of(tensor) == self._layout
 
 
 def slot_key(cell: Cell, path: str, tensor: Tensor) -> tuple[Any, ...]:
@@ -57,12 +61,7 @@ def address_of(tensor: Tensor) -> tuple[Any, ...]:
     return shard.data_ptr() or id(tensor), shard.shape, shard.stride(), shard.dtype
 
 
-def is_laid_out_like(tensor: Tensor, other: Sequence[list[int]]) -> bool:
-    """Return whether ``tensor`` is dense and has the memory layout ``other``, a result of ``layout_of``."""
-    return all(is_dense(local(inner)) for _, inner in inner_tensors(tensor)) and layout_of(tensor) == other
-
-
-def layout_of(tensor: Tensor) -> list[list[int]]:
+def _layout_of(tensor: Tensor) -> list[list[int]]:
     """Return, for each inner tensor, the order in memory of its dimensions that are longer than 1."""
     shards = [local(inner) for _, inner in inner_tensors(tensor)]
     orders = [memory_order(s) if is_dense(s) else list(range(s.ndim)) for s in shards]
@@ -74,7 +73,6 @@ class Trial:
     undoing the steps. Raises ConfigError.
 
     slots:             one record for each optimizer tensor; ``numbers`` maps a ``slot_key`` to its index
-    layouts:           the order of each such tensor's dimensions in memory
     initial, last:     descriptions of the optimizers' entries before the first step and after the last
     outlines:          each entry's descriptions after all steps
     usual:             descriptions of the parameters' states that had the same tensors in every step
@@ -89,7 +87,6 @@ class Trial:
         self._updated = updated
         self.slots: list[Slot] = []
         self.numbers: dict[tuple[Any, ...], int] = {}
-        self.layouts: list[list[list[int]]] = []
         self.outlines: dict[Cell, list[Outline]] = {}
         self._fills: dict[int, Tensor | float] = {}
         self._spare: dict[int, Tensor] = {}  # tensors of the trial step that can serve as placeholders
@@ -219,7 +216,6 @@ class Trial:
             if key not in self.numbers:
                 self.numbers[key] = len(self.slots)
                 self.slots.append(Slot(cell, path, tensor))
-                self.layouts.append(layout_of(tensor))
             seen(self.numbers[key], tensor)
             if address_of(tensor) not in first:
                 tensors.append(tensor)
@@ -292,8 +288,7 @@ class Trial:
             for cell, outlines in self.outlines.items()
             if self._cells.is_state(cell) and _always_the_same_tensors(outlines)
         }
-        states = Counter(map(self._cells.is_state, self.outlines))
-        self.only_tensors = len(self.usual) == states[True]
+        self.only_tensors = len(self.usual) == sum(map(self._cells.is_state, self.outlines))
 
 
 @contextmanager
@@ -385,9 +380,7 @@ def _overlap(tensors: Sequence[Tensor], params: Sequence[Tensor]) -> bool:
         for shard in [local(next(inner_tensors(tensor))[1])]
         if shard.numel() and shard.data_ptr() and is_dense(shard)
     }
-    ordered = sorted(spans)
-    pairs = pairwise(ordered)
-    return any(a[0] == b[0] and b[1] < a[2] and (a[4] or b[4]) for a, b in pairs)
+    return any(a[0] == b[0] and b[1] < a[2] and (a[4] or b[4]) for a, b in pairwise(sorted(spans)))
 
 
 def _first_value(optimizer: optim.Optimizer, param: Tensor, key: str) -> float:

@@ -1,6 +1,7 @@
 """Lets a framework apply the summed gradients to its shards, and refresh the values derived from them."""
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from torch import optim
@@ -46,12 +47,8 @@ class ShardTrainee(TorchTrainee):
         self._coming = super()._describe(*args)
         return self._coming
 
-    def _step(self, step: Callable[[], None], lr_factor: float) -> None:
-        def apply() -> None:
-            assert self._apply is not None
-            self._apply(self._coming)
-
-        super()._step(step if self._apply is None else apply, lr_factor)
+    def _step(self, step: Callable[[], object], lr_factor: float) -> None:
+        super()._step(step if self._apply is None else partial(self._apply, self._coming), lr_factor)
 
 
 class NoOptimizer(optim.Optimizer):

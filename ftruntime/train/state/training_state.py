@@ -48,7 +48,8 @@ class PlainValues(NamedTuple):
 
     @classmethod
     def of(cls, values: Bytes) -> PlainValues:
-        numbers, *states = _unpacked(values)
+        content = values[4 : used_bytes(values)].tobytes()
+        numbers, *states = from_json(content) if is_json(content) else map(unpack, unpack(content))
         last_update = states.pop() if states and _has(states[-1], LAST_UPDATE) else None
         optimizer = states.pop() if states and _has(states[-1], VALUES_NAME) else None
         return cls(numbers, states, optimizer, last_update)
@@ -184,9 +185,11 @@ class State:
         self.optimizer.commit()
         if self._buffers is not None:
             self._buffers.commit()
-        self._follow_objects()
+        self.accept_writes()
 
-    def _follow_objects(self) -> None:
+    def accept_writes(self) -> None:
+        """Record the tensors' versions, so ``changed`` ignores past writes. The caller verifies their
+        content."""
         seen = set(self._addresses)
         for one in self.objects:
             one.commit(seen)
@@ -222,11 +225,6 @@ class State:
         self._follow()
         self._numbers = [options(group) for group in groups]
         self._used = used_bytes(self.values)
-
-    def accept_writes(self) -> None:
-        """Record the tensors' versions, so ``changed`` ignores past writes. The caller verifies their
-        content."""
-        self._follow_objects()
 
     def is_written(self) -> bool:
         """Whether the tensors' versions show a write since the last update. It never calls the device."""
@@ -297,13 +295,6 @@ def used_bytes(values: Bytes) -> int:
     return 4 + int.from_bytes(values[:4].tobytes(), "little")
 
 
-def unpack_values(values: Bytes) -> list[Any]:
-    """Decode ``values`` into the parameter groups' hyperparameters, then each object's non-tensor state."""
-    return [
-        entry for entry in _unpacked(values) if not (_has(entry, VALUES_NAME) or _has(entry, LAST_UPDATE))
-    ]
-
-
 def _joined(parts: list[bytes]) -> bytes:
     content = pack(list(filter(None, parts)), VALUES)
     return len(content).to_bytes(4, "little") + content
@@ -311,8 +302,3 @@ def _joined(parts: list[bytes]) -> bytes:
 
 def _has(entry: Any, name: str) -> bool:
     return type(entry) is dict and name in entry
-
-
-def _unpacked(values: Bytes) -> list[Any]:
-    content = values[4 : used_bytes(values)].tobytes()
-    return from_json(content) if is_json(content) else [unpack(part) for part in unpack(content)]

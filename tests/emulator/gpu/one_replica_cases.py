@@ -199,9 +199,11 @@ def case_the_memory_of_a_discarded_offloaded_optimizer_is_not_reused_during_its_
         model(torch.ones(64, device="cuda")).sum().backward()
         optimizer = sgd(model)
         optimizer.step()
-        offload = Offload(optimizer, [list(model.parameters())], copy_queue_of(model.weight.device))
+        queue = copy_queue_of(model.weight.device)
+        homes = {p: {key: queue.home(v) for key, v in state.items()} for p, state in optimizer.state.items()}
+        offload = Offload(optimizer, [list(model.parameters())], queue, homes)
         last_use(offload)
-        del offload
+        del offload, queue, homes
         gc.collect()
         successors = [torch.zeros(64, 64, device="cuda") for _ in range(4)]
         assert not machine.races and not any(tensor.any() for tensor in successors)

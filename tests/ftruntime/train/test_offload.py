@@ -71,7 +71,8 @@ class Slow:
 def test_the_first_bucket_is_prefetched_before_the_update_and_the_next_during_it(monkeypatch):
     trainee, lane = make(), Slow()
     buckets = [[piece.param for piece in group.pieces] for group in trainee.groups]
-    offload, steps = Offload(trainee.optimizer, buckets, lane), []
+    homes = trainee.content.optimizer.move_to_host(lane.home)
+    offload, steps = Offload(trainee.optimizer, buckets, lane, homes), []
     offload.prefetch()
     assert len(lane.queue) == 1, "nobody has asked for a step yet"
     for param in trainee.params:

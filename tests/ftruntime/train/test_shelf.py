@@ -107,7 +107,7 @@ def test_a_rank_whose_disk_fails_tells_the_others_so(kept, monkeypatch):
     monkeypatch.setattr(shelf_file, "first_given", lambda word, group: Held(word, 1, 1))
     trainee, _, path = kept
     shelf = TorchShelf(path / ".metadata" / "job", trainee, 1, 1, "0-0")
-    shelf.group, shelf._ranks = "of two", 2
+    shelf.group, shelf.ranks = "of two", 2
     with pytest.raises(OSError, match=r"rank 1: .*Not a directory"):
         shelf.write("step-4-def", flat(trainee))
 
