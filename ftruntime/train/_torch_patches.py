@@ -142,18 +142,7 @@ def before_clipping(callback: Callable[[list[Tensor]], object]) -> AbstractConte
 
 def before_evaluation(callback: Callable[[], object]) -> AbstractContextManager[None]:
     """Call ``callback`` before this thread changes the gradient mode or calls a module's ``eval``."""
-    thread = threading.get_ident()
-
-    def wrap(original: Callable[[Any], object]) -> Callable[[Any], object]:
-        @functools.wraps(original)
-        def method(self: object) -> object:
-            if not torch.compiler.is_compiling() and threading.get_ident() == thread:
-                callback()
-            return original(self)
-
-        return method
-
-    return _wrapped(EVALUATION_STARTS, wrap)
+    return _wrapped(EVALUATION_STARTS, _calling_first(lambda *args, **kwargs: callback()))
 
 
 def before_send(classes: Iterable[type], callback: Callable[[Any], object]) -> AbstractContextManager[None]:
@@ -175,6 +164,7 @@ def _calling_first(callback: Callable[..., object]) -> Wrap:
     caller = os.getpid(), threading.get_ident()  # a loader's worker is a fork of this thread
 
     def wrap(original: Callable[..., object]) -> Callable[..., object]:
+        @functools.wraps(original)
         def announced(*args: Any, **kwargs: Any) -> object:
             if not torch.compiler.is_compiling() and (os.getpid(), threading.get_ident()) == caller:
                 callback(*args, **kwargs)

@@ -55,7 +55,7 @@ from .loop.seeking import Seeker
 from .membership._late_failure import fail_last
 from .membership.environment import Environment, under_torchrun
 from .membership.failure_report import BAD_INPUT, final_refusals
-from .membership.main_rank import is_last_to_leave, trained_last
+from .membership.main_rank import trained_last
 from .membership.save_clock import SaveClock
 from .membership.standalone import Standalone
 from .model.accelerator import room_for_all_reduce
@@ -222,12 +222,9 @@ class RankProcess:
         if minutes and self.drivers[0].rank.leader is not None and self.drivers[0].checkpoint_writer.keeps:
             SaveClock(self.drivers[0], minutes)
         works = self._ordered()
-        if (
-            isinstance(self._feed, IteratedFeed | IndexedFeed)
-            and self._feed.seeks
-            and self._execution.resumes
-        ):
-            works = Seeker(self._feed, self.drivers).works(works)
+        feed = self._feed
+        if isinstance(feed, IteratedFeed | IndexedFeed) and feed.seeks and self._execution.resumes:
+            works = Seeker(feed, self.drivers).works(works)
         while True:
             with record_function("fthsdp.wait"):
                 work = next(works, None)
@@ -439,11 +436,6 @@ class RankProcess:
     def is_main(self) -> bool:
         """Return whether this is the one rank of the job that should export the model."""
         return trained_last(self.drivers[0]) if self.drivers else self.entry.phase.is_main
-
-    def is_main_after_break(self) -> bool:
-        """Return whether this rank should export the model after a ``break``. It may wait for other
-        replicas."""
-        return is_last_to_leave(self.drivers[0], self.config.timeouts.round)
 
     def freeze_state(self) -> bool:
         """Make the drivers read a copy of the state from now on. Returns whether a copy was made."""

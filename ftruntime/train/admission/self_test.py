@@ -8,6 +8,7 @@ otherwise before its first step, when the replicas that start with it have writt
 
 import zlib
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -63,54 +64,46 @@ HOST: Final = (
 )
 
 
+@dataclass(eq=False)
 class SelfTest:
     """Tests this start against the baselines in the run's ``folder``. A replica's ranks use it together.
 
     If the storage fails, the replica says so and joins untested: an outage must not keep it away.
     """
 
-    def __init__(
-        self,
-        me: Environment,
-        folder: Path,
-        trainee: TorchTrainee,
-        body: Body,
-        resumed: Resumed,
-        description: bytes,
-    ) -> None:
-        self._me = me
-        self._folder = folder / "baselines"
-        self._trainee = trainee
-        self._body = body
-        self.resumed = resumed  # it may have to load the initial state
-        self._description = description
+    me: Environment
+    folder: Path
+    trainee: TorchTrainee
+    body: Body
+    resumed: Resumed  # it may have to load the initial state
+    description: bytes
+
+    def __post_init__(self) -> None:
         self._passes: list[list[Result]] = []
         self._verdicts: dict[int, bool] = {}  # of ``_reproduces``, by the number of passes
         self._error = ""
         self._is_over = False
-        self._own = self._read(me.replica)
+        self._own = self._read(self.me.replica)
         # A seeded script has made the initial state itself, which saves reading it.
-        if resumed.loaded.stateless and self._can_go_on():
-            frozen = trainee.frozen_weights.parts
+        if self.resumed.loaded.stateless and self._can_go_on():
+            frozen = self.trainee.frozen_weights.parts
             differs, has_frozen = largest_each(self._own.state != self._state(), bool(frozen))
             if differs or has_frozen:  # it compares their checksums, so that pauses need not copy them
-                self.resumed = resumed.with_initial_state(needed=False)
+                self.resumed = self.resumed.with_initial_state(needed=False)
             if differs and not self.resumed.loaded.has_initial:
                 self._error = "the job's initial state cannot be read"
 
     def watching(self, work: Work) -> Iterator[Work]:
         """Yield the warm-up ``work``, and keep its fingerprints."""
-        self._passes.append((yield from fingerprinted(work, self._body, self._trainee)))
-        if self._trainee.scaler is None or self._is_over:
+        self._passes.append((yield from fingerprinted(work, self.body, self.trainee)))
+        if self.trainee.scaler is None or self._is_over:
             return
         # Rounding may decide whether a gradient overflows, so that is no evidence against a host.
         matmul, *gradients = self._passes[-1]
         if not largest(not matmul.sketch) and largest(not all(stage.sketch for stage in gradients)):
             self._is_over = True
-            if self._me.position == 0:
-                inform(
-                    f"replica {self._me.replica} joins without a test of its warm-up, which has overflowed"
-                )
+            if self.me.position == 0:
+                inform(f"replica {self.me.replica} joins without a test of its warm-up, which has overflowed")
 
     def needs_second_pass(self) -> bool:
         """Return whether to repeat the warm-up, which measures the script's own noise."""
@@ -118,17 +111,17 @@ class SelfTest:
 
     def before_joining(self, driver: Driver) -> None:
         """Store the warm-up, and decide if that is possible yet. Ends the process if it is not admitted."""
-        me = self._me
+        me = self.me
         self._driver = driver
         if self._is_over:
             return
         pending = None if self._reproduces() else WarmUp(self._passes)
-        state = self._own.state if self._trainee.content.optimizer.unread else self._state()
+        state = self._own.state if self.trainee.content.optimizer.unread else self._state()
         self._write(replace(self._own, state=state, pending=pending))
         job = self.resumed.found
         if not (self._can_go_on() and job.running):
             return
-        found = compared(self._description, packed(job.run) if job.run else b"")
+        found = compared(self.description, packed(job.run) if job.run else b"")
         if pending is None and not found.surroundings:
             self._admit()
             return
@@ -161,11 +154,11 @@ class SelfTest:
     def _peers(self, plan: Plan, records: Sequence[Record]) -> dict[Replica, Differences]:
         tested = [r for r in records if r.member in plan.contributors and r.proof and r.layout is None]
         others = sorted((r.member.replica, r.description) for r in tested)
-        others = [other for other in others if other[0] != self._me.replica][:MOST_PEERS]
-        return {replica: compared(self._description, theirs) for replica, theirs in others}
+        others = [other for other in others if other[0] != self.me.replica][:MOST_PEERS]
+        return {replica: compared(self.description, theirs) for replica, theirs in others}
 
     def _decide(self, replicas: dict[Replica, Differences], is_late: bool) -> None:
-        me = self._me
+        me = self.me
         own = self._own
         read = [Peer(replica, self._read(replica), found) for replica, found in replicas.items()]
         peers = [p for p in read if self._is_comparable(p.baseline.pending or p.baseline.accepted)]
@@ -201,7 +194,7 @@ class SelfTest:
 
     def _refuse(self, winner: Peer | None) -> NoReturn:
         """End this rank, naming the ranks at which the mismatch begins."""
-        me = self._me
+        me = self.me
         own: tuple[Mismatch, Replica, Differences, str] | None = None
         if winner and (mismatch := self._own.latest.mismatch(winner.baseline.latest, winner.found)):
             own = (mismatch, winner.replica, winner.found, host_name())
@@ -210,7 +203,7 @@ class SelfTest:
         hosts = {position: host for position, (first, *_, host) in wrong.items() if first.stage == stage}
         causes = [*found.conflicts, *found.samples, *found.edits, *found.surroundings]
         where = some([f"{position} on {host}" for position, host in hosts.items()])
-        tensor = part_name(self._description, part) if stage else ""
+        tensor = part_name(self.description, part) if stage else ""
         reason = (
             f"it is not admitted: in the warm-up of rank {where}, {STAGES[stage]} are {100 * distance:.3g}% "
             f"apart{tensor} from replica {other}'s; {'; '.join(causes or [HOST])}"
@@ -240,22 +233,22 @@ class SelfTest:
         return other is not None and other.passes[0][0].ranges == self._passes[0][0].ranges
 
     def _state(self) -> int:
-        return zlib.crc32(sampled_state(self._trainee))
+        return zlib.crc32(sampled_state(self.trainee))
 
     def _file(self, replica: Replica) -> Path:
-        return self._folder / f"{replica}-{self._me.position}.json"
+        return self.folder / "baselines" / f"{replica}-{self.me.position}.json"
 
     def _read(self, replica: Replica) -> Baseline:
         try:
             return self._in_time(lambda: read_note(self._file(replica), Baseline)) or Baseline()
         except ConfigError as error:
-            say(f"replica {self._me.replica} ignores a baseline: {error}")
+            say(f"replica {self.me.replica} ignores a baseline: {error}")
             return Baseline()
 
     def _write(self, baseline: Baseline) -> None:
         if baseline != self._own:
             self._own = baseline
-            self._in_time(lambda: write_note(self._file(self._me.replica), baseline))
+            self._in_time(lambda: write_note(self._file(self.me.replica), baseline))
 
     def _in_time(self, act: Callable[[], Baseline | None]) -> Baseline | None:
         # When the whole job starts, all ranks use the storage at once, and no training waits for them.
@@ -267,7 +260,7 @@ class SelfTest:
             return None
 
     def _can_go_on(self) -> bool:
-        if unread := self._trainee.content.optimizer.unread:
+        if unread := self.trainee.content.optimizer.unread:
             self._error = self._error or unread.error
         if not self._is_over and (error := first_given(self._error)):
             self._is_over = True
@@ -275,5 +268,5 @@ class SelfTest:
         return not self._is_over
 
     def _say(self, line: str) -> None:
-        if self._me.position == 0:
-            say(f"replica {self._me.replica}: {line}")
+        if self.me.position == 0:
+            say(f"replica {self.me.replica}: {line}")

@@ -160,14 +160,10 @@ class Buffers:
         for prefix, module in self._modules:
             for attribute, tensor in module._buffers.items():
                 name = prefix + attribute
-                rule = self.rule_of(name)
+                rules = (rule for key, rule in self._rules.items() if key == name or fnmatchcase(name, key))
+                rule = next(rules, "")
                 if tensor is not None and not tensor.is_meta and rule != "local":
                     yield name, module, attribute, rule
-
-    def rule_of(self, name: str) -> str:
-        """Return how the script wants buffer ``name`` synchronised, such as "mean", or "" if it has not
-        said."""
-        return next((rule for key, rule in self._rules.items() if key == name or fnmatchcase(name, key)), "")
 
     def stand_for(self, ranks: int, weights: dict[str, float]) -> None:
         """Make a replica that has lost GPUs average buffer changes as if it still had ``ranks`` ranks.
@@ -277,8 +273,7 @@ class Buffers:
 
     def restore(self) -> None:
         """Copy the state's values into the model's buffers."""
-        for block in self._blocks:
-            block.restore()
+        self.drop_changes()
         for buffer in self._constant:
             if buffer.moved():
                 buffer.shard().copy_(buffer.value)
