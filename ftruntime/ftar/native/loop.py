@@ -77,15 +77,6 @@ class Progress(NamedTuple):
     flush_status: int = 0
 
 
-class Costs(NamedTuple):
-    """The time that the C++ polling thread has spent so far. ``loop_ns`` and ``transport_ns`` are wall time
-    in polls that made progress, and ``thread_ns`` is its total CPU time."""
-
-    loop_ns: int  # in the loop's own code, which on a CPU includes the additions
-    transport_ns: int
-    thread_ns: int  # CPU time of the polling thread: those two, and polls that found nothing
-
-
 class NativeOutcome(enum.IntEnum):
     FAILED = -1
     DONE = 0
@@ -194,12 +185,6 @@ class NativeLoop:
         """Poll the transport once, and return the round's progress including everything that has arrived."""
         _call("refresh", self._handle)
         return self.wait(0.0)
-
-    def costs(self) -> Costs:
-        """Return the time that the polling thread has spent. The first call turns the timing of polls on."""
-        words = (ctypes.c_int64 * len(Costs._fields))()
-        _call("costs", self._handle, words)
-        return Costs(*words)
 
     def end(self) -> None:
         """End the round: the C++ loop queues no more kernel work, writes or acknowledgements for it."""

@@ -6,7 +6,6 @@
 #include <memory>
 #include <set>
 
-#include "stopwatch.h"
 #include "transport.h"
 
 namespace ftar {
@@ -19,9 +18,7 @@ class Links {
     while (!links_.empty()) cut(links_.begin()->first);
   }
 
-  Stopwatch stopwatch;  // times the calls to the transport
-
-  Timed<Transport> transport() { return {*transport_, stopwatch}; }
+  Transport* transport() { return transport_.get(); }
   bool is_up(Member peer) const { return links_.count(peer); }
 
   void connect(Member peer, const std::string& card) {

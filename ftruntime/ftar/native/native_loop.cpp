@@ -18,6 +18,7 @@
 namespace ftar {
 
 using namespace std::chrono_literals;
+using Clock = std::chrono::steady_clock;
 
 // The longest sleep also holds between rounds: over TCP a neighbour's writes land only in a turn.
 std::atomic<std::chrono::nanoseconds> longest_sleep{1ms};
@@ -41,10 +42,6 @@ class CudaContext {
  private:
   void* driver_ = dlopen("libcuda.so.1", RTLD_NOW | RTLD_NOLOAD);
   void* context_ = nullptr;
-};
-
-struct Costs {  // as in loop.py
-  int64_t loop_ns, transport_ns, thread_ns;
 };
 
 class Loop {
@@ -116,17 +113,6 @@ class Loop {
     return links_ ? links_->outcome(round) : FAILED;
   }
 
-  Costs costs() {
-    auto lock = interrupt();
-    if (!links_) return costs_;
-    links_->stopwatch.enabled = true;
-    clockid_t clock;
-    timespec used{};
-    if (pthread_getcpuclockid(thread_.native_handle(), &clock) == 0) clock_gettime(clock, &used);
-    costs_.thread_ns = used.tv_sec * 1'000'000'000 + used.tv_nsec;
-    return costs_;
-  }
-
   Progress wait(std::chrono::nanoseconds timeout) {
     std::unique_lock lock(report_mutex_);
     if (timeout > 0ns) finished_.wait_for(lock, timeout, [this] { return report_.finished; });
@@ -146,7 +132,7 @@ class Loop {
   void run() {
     std::unique_lock lock(mutex_);
     while (links_) {
-      auto idle = timed_turn();
+      auto idle = turn();
       auto longest = longest_sleep.load();
       if (waiting_ || !round_ || round_->finished())
         wake_.wait_for(lock, longest);
@@ -155,18 +141,6 @@ class Loop {
       else if (auto sleep = sleep_after(idle, longest, beside_gpu_ * round_->setup.chunk_bytes); sleep > 0ns)
         wake_.wait_for(lock, sleep);
     }
-  }
-
-  Clock::duration timed_turn() {
-    Stopwatch& transport = links_->stopwatch;
-    transport.total_ns = 0;
-    int64_t began_ns = transport.now_ns(), moves = moves_;
-    auto idle = turn();
-    if (moves_ != moves) {
-      costs_.loop_ns += transport.now_ns() - began_ns - transport.total_ns;
-      costs_.transport_ns += transport.total_ns;
-    }
-    return idle;
   }
 
   // Returns how long ago the round last moved.
@@ -225,7 +199,6 @@ class Loop {
   std::vector<std::string> inbox_;
   std::string card_;
   Progress report_{};
-  Costs costs_{};
   int64_t moves_ = 0;
   Clock::time_point moved_at_, repeated_at_;
   std::thread thread_;
@@ -268,7 +241,6 @@ void ftar_refresh(Loop* loop) { loop->refresh(); }
 void ftar_wait(Loop* loop, int64_t timeout_ns, Progress* progress) {
   *progress = loop->wait(std::chrono::nanoseconds(timeout_ns));
 }
-void ftar_costs(Loop* loop, Costs* costs) { *costs = loop->costs(); }
 void ftar_end(Loop* loop) { loop->end(); }
 void ftar_pace(int64_t idle_ns) { longest_sleep = std::chrono::nanoseconds(idle_ns); }
 int64_t ftar_outcome(Loop* loop, int64_t round) { return loop->outcome(round); }

@@ -220,14 +220,6 @@ def test_the_loops_agent_starts_no_thread_that_polls_by_itself():
             assert len(set(os.listdir("/proc/self/task")) - before) == 1
 
 
-def test_the_loop_times_its_turns_only_on_request():
-    with ring(2) as members:
-        members.reduce(1, SIZES)
-        assert members.all[A].loop.costs()[:2] == (0, 0)
-        members.reduce(2, SIZES)
-        assert min(members.all[A].loop.costs()) > 0
-
-
 @pytest.mark.parametrize("count", [2, 5])
 def test_memory_traffic_matches_the_documented_figures(count):
     """Counted from the kernel's queue and the writes. A has registered sums, B has not."""
