@@ -113,24 +113,13 @@ def _both(site: Site, wants: bool) -> bool:
 
 
 @contextlib.contextmanager
-def in_background(work: Callable[[threading.Event], object]) -> Iterator[None]:
-    """Run ``work`` on a thread during the block. ``work`` gets an event, and must return once that is set."""
-    stop = threading.Event()
-    thread = threading.Thread(target=work, args=(stop,), name="load", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
-
-
-def _load(device: torch.device) -> contextlib.AbstractContextManager[None]:
+def _load(device: torch.device) -> Iterator[None]:
     """Keep ``device`` busy with matrix products and copies, as a backward pass does."""
     width = 64 if device.type == "cpu" else 4096
     set_up = thread_setup(device)
+    stop = threading.Event()
 
-    def work(stop: threading.Event) -> None:
+    def work() -> None:
         set_up()
         if device.type != "cpu":
             torch.accelerator.set_stream(torch.Stream(device))
@@ -139,7 +128,13 @@ def _load(device: torch.device) -> contextlib.AbstractContextManager[None]:
             (matrix @ matrix).repeat(8, 1)
             synchronize_stream(device)
 
-    return in_background(work)
+    thread = threading.Thread(target=work, name="load", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
 
 
 def speed(site: Site, sums: str, direct: bool = False) -> Finding:

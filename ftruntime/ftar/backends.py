@@ -239,7 +239,7 @@ class Platform:
 
         if device != "cpu":
             return CudaStream(device), BLOCKS
-        return (InterpreterStream(1) if INTERPRETED else CpuStream()), 1
+        return (InterpreterStream() if INTERPRETED else CpuStream()), 1
 
     def flush(self, device: str) -> Flush | None:
         return None if device == "cpu" else remote_write_flush(_gpu_index(device))

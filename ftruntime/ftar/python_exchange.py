@@ -22,7 +22,7 @@ from ftruntime.protocol.ring import RingMessage
 
 from .device.engine import Engine
 from .exchange import Exchange, RoundSpec, is_cut
-from .transport.wire import Done, Failed, Gone, Grant, Heard, Quiet, Wire, WireError, WireEvent
+from .transport.wire import Done, Failed, Grant, Heard, Quiet, Wire, WireError, WireEvent
 from .transport.wire_errors import error_class
 from .waiting import flush_failed, rest
 
@@ -80,9 +80,7 @@ class PythonExchange(Exchange):
 
     def forget(self, end: Done | Failed) -> None:
         """Free the send slot of a write that ended after the round did, without notifying the protocol."""
-        slot, _ = self._slot_of.pop(end.write, (-1, -1))
-        self._busy.pop(slot, None)
-        self.cut |= slot >= 0 and is_cut(end)
+        self.cut |= self._free_slot(end.write) is not None and is_cut(end)
 
     def turn(self, now: float) -> bool:
         """Pass newly launched buckets to the ring, and send the acknowledgements and chunks whose kernel
@@ -104,11 +102,13 @@ class PythonExchange(Exchange):
         if isinstance(event, Heard):
             self._hear(event, now)
         elif isinstance(event, Done):
-            self._ended(event.write, now)
+            if (chunk := self._free_slot(event.write)) is not None and self._geometry.needs_completions:
+                self._step(self.ring.sent, now, chunk + 1)
         elif isinstance(event, Failed):
-            self._write_failed(event, now)
-        elif isinstance(event, Gone):
-            self._gone(event, now)
+            if self._free_slot(event.write) is not None:
+                self._failed(self.right, event.status, now)
+        elif event.peer in (self.left, self.right):
+            self._lost(event.peer, event.status, now)
 
     def _hear(self, heard: Heard, now: float) -> None:
         peer = heard.peer
@@ -134,20 +134,13 @@ class PythonExchange(Exchange):
         except WireError as error:
             self._failed(peer, str(error), now)
 
-    def _ended(self, write: int, now: float) -> None:
-        slot, chunk = self._slot_of.pop(write, (-1, -1))
-        if slot < 0:
-            return
+    def _free_slot(self, write: int) -> int | None:
+        """Free the send slot of a write that has ended. Return its chunk, or None for another round."""
+        if write not in self._slot_of:
+            return None
+        slot, chunk = self._slot_of.pop(write)
         del self._busy[slot]
-        if self._geometry.needs_completions:
-            self._step(self.ring.sent, now, chunk + 1)
-
-    def _write_failed(self, event: Failed, now: float) -> None:
-        slot, _ = self._slot_of.pop(event.write, (-1, -1))
-        if slot < 0:
-            return
-        del self._busy[slot]
-        self._failed(self.right, event.status, now)
+        return chunk
 
     def _failed(self, peer: MemberId, status: str, now: float) -> None:
         kind = error_class(status)
@@ -157,10 +150,6 @@ class PythonExchange(Exchange):
             self._lost(peer, status, now)
         else:
             self.failure = ErrorReport(kind, status)
-
-    def _gone(self, event: Gone, now: float) -> None:
-        if event.peer in (self.left, self.right):
-            self._lost(event.peer, event.status, now)
 
     # -- effects -------------------------------------------------------------------------------
 

@@ -1,5 +1,6 @@
-"""The streams on which kernels run: a CUDA stream, or threads that run the blocks of interpreted kernels."""
+"""The streams on which kernels run: a CUDA stream, or threads that take the place of thread blocks."""
 
+import abc
 import queue
 import threading
 import time
@@ -7,6 +8,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 import torch
+
+from ftruntime.system.threads import RankThread
 
 from .cuda_driver import has_passed, ignore_graph_captures, record
 
@@ -39,22 +42,28 @@ class Stream(Protocol):
         """Wait for all launches to end, and release the stream."""
 
 
-class InterpreterStream:
-    """A stream that runs interpreted kernels on the CPU, with one thread for each thread block."""
+class ThreadStream(abc.ABC):
+    """A stream that executes launches on the CPU, with one thread for each of the kernel's ``blocks``."""
 
     pinned = False
 
-    def __init__(self, blocks: int, name: str = "ftar") -> None:
+    def __init__(self, blocks: int = 1) -> None:
         self._inboxes: list[queue.SimpleQueue[Any]] = [queue.SimpleQueue() for _ in range(blocks)]
         self._lock = threading.Lock()
         self._running = 0
         self.failure: BaseException | None = None
         self._threads = [
-            threading.Thread(target=self._run, args=(block,), name=f"{name}-block-{block}", daemon=True)
+            RankThread(target=self._run, args=(block,), name="ftar-sums", daemon=True)
             for block in range(blocks)
         ]
         for thread in self._threads:
             thread.start()
+
+    @abc.abstractmethod
+    def _execute(
+        self, block: int, kernel: Any, arguments: tuple[Any, ...], constants: Mapping[str, Any]
+    ) -> None:
+        """Do the work of one thread block of a launch."""
 
     def launch(
         self, kernel: Any, blocks: int, arguments: tuple[Any, ...], constants: Mapping[str, Any]
@@ -65,20 +74,17 @@ class InterpreterStream:
         for inbox in self._inboxes:
             inbox.put((kernel, arguments, constants))
 
-    def follow(self) -> None:
+    def follow(self) -> None:  # noqa: B027
         """Do nothing: CPU work is synchronous, so there is nothing to wait for."""
 
     def _run(self, block: int) -> None:
-        from .interpreted import run
-
         while (work := self._inboxes[block].get()) is not None:
-            kernel, arguments, constants = work
             try:
-                run(kernel, *arguments, block, **constants)
+                self._execute(block, *work)
             except BaseException as error:
                 self.failure = error
             finally:
-                del work, kernel, arguments, constants
+                del work
                 with self._lock:
                     self._running -= 1
 
@@ -92,6 +98,17 @@ class InterpreterStream:
             inbox.put(None)
         for thread in self._threads:
             thread.join()
+
+
+class InterpreterStream(ThreadStream):
+    """Runs the kernels themselves, in Triton's interpreter."""
+
+    def _execute(
+        self, block: int, kernel: Any, arguments: tuple[Any, ...], constants: Mapping[str, Any]
+    ) -> None:
+        from .interpreted import run
+
+        run(kernel, *arguments, block, **constants)
 
 
 class CudaStream:

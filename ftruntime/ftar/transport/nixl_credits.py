@@ -5,6 +5,7 @@ member has a *cell* for each replica, which only that replica writes. It holds t
 consumed chunks in one word, which is written atomically.
 """
 
+from dataclasses import dataclass
 from typing import Any, Final
 
 import torch
@@ -17,17 +18,15 @@ BYTES: Final = 8
 BITS: Final = 32  # the low bits of a cell, which count chunks
 
 
+@dataclass(slots=True)
 class _Link:
     """Holds the reusable nixl transfer that writes credits to one peer. ``wanted`` is the latest value that
     the peer must get."""
 
-    __slots__ = ("busy", "posted", "wanted", "write")
-
-    def __init__(self, write: Any) -> None:
-        self.write = write
-        self.busy = False
-        self.posted = 0
-        self.wanted = 0
+    write: Any
+    busy: bool = False
+    posted: int = 0
+    wanted: int = 0
 
 
 class Credits:

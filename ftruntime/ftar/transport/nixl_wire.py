@@ -24,6 +24,7 @@ import os
 import struct
 from collections import deque
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -73,18 +74,16 @@ class NixlCard(msgspec.Struct, frozen=True, array_like=True):
     credits: int
 
 
+@dataclass(slots=True)
 class _Peer:
     """A connected peer: its card, descriptors of its slots, and the count of messages sent to it."""
 
-    __slots__ = ("agent", "card", "descriptors", "encoded", "epoch", "said")
-
-    def __init__(self, encoded: bytes, card: NixlCard, agent: str, descriptors: Any, epoch: int) -> None:
-        self.encoded = encoded
-        self.card = card
-        self.agent = agent
-        self.descriptors = descriptors
-        self.epoch = epoch
-        self.said = 0
+    encoded: bytes
+    card: NixlCard
+    agent: str
+    descriptors: Any
+    epoch: int
+    said: int
 
     def number(self) -> bytes:
         """Return the prefix that numbers the next message to this peer."""
@@ -125,13 +124,13 @@ class NixlWire:
     Raises WireError when nixl is missing, or cannot register the slots.
     """
 
-    def __init__(self, me: MemberId, sent: torch.Tensor, received: torch.Tensor, backend: str = "") -> None:
+    def __init__(self, me: MemberId, sent: torch.Tensor, received: torch.Tensor) -> None:
         if me.replica >= CELLS:
             raise WireError(f"replica {me.replica} is one too many: rings have room for {CELLS}")
         self.me = me
         self._sent = sent
-        on_libfabric = backend == "LIBFABRIC" if backend else libfabric.is_chosen()
-        self._agent = _libfabric_agent(me) if on_libfabric else _agent(me, backend or "UCX")
+        on_libfabric = libfabric.is_chosen()
+        self._agent = _libfabric_agent(me) if on_libfabric else _agent(me, "UCX")
         self._handshakes = libfabric.Handshakes(self._agent) if on_libfabric else None
         self._peers: dict[MemberId, _Peer] = {}
         self._names: dict[str, MemberId] = {}
@@ -140,9 +139,7 @@ class NixlWire:
         self._streams: dict[MemberId, _Stream] = {}
         self._in_flight: dict[int, tuple[MemberId, Any, bytes]] = {}  # peer, transfer, message prefix
         self._events: deque[WireEvent] = deque()
-        self._from_unknown_agents: dict[
-            str, deque[bytes]
-        ] = {}  # messages of agents whose card is not known yet
+        self._from_unknown_agents: dict[str, deque[bytes]] = {}  # messages that precede their agent's card
         self._written: MemberId | None = None  # target of the last write, whose credits are polled
         self._registered: dict[int, tuple[torch.Tensor, Any]] = {}  # slots, by their address
         try:
@@ -156,7 +153,6 @@ class NixlWire:
         self._update_card(received)
 
     def _update_card(self, received: torch.Tensor) -> None:
-        self._received = received
         where: tuple[Any, ...] = (
             _kind(received),
             _device(received),
@@ -164,17 +160,13 @@ class NixlWire:
             *received.shape,
             self._credits.address,
         )
-        self._card = encode(NixlCard(VERSION, self._agent.name, self._agent.get_agent_metadata(), *where))
+        self.card = encode(NixlCard(VERSION, self._agent.name, self._agent.get_agent_metadata(), *where))
 
     def _rows(self, kind: str, address: int, device: int, slots: int, size: int) -> Any:
         rows = [(address + size * slot, size, device) for slot in range(slots)]
         return self._agent.get_xfer_descs(rows, kind)
 
     # -- peers ---------------------------------------------------------------------------------
-
-    @property
-    def card(self) -> bytes:
-        return self._card
 
     def meet(self, peer: MemberId, card: bytes) -> None:
         """Connect to ``peer`` or update its slots, and deliver its messages that arrived before its card.
@@ -208,8 +200,8 @@ class NixlWire:
         if known is None:
             self._forget_before(peer)
             self._epochs[peer] = self._epochs.get(peer, 0) + 1
-        self._peers[peer] = fresh = _Peer(card, seen, agent, descriptors, self._epochs[peer])
-        fresh.said = 0 if known is None else known.said
+        said = 0 if known is None else known.said
+        self._peers[peer] = _Peer(card, seen, agent, descriptors, self._epochs[peer], said)
         self._names[agent] = peer
         self._hear(agent, list(self._from_unknown_agents.pop(agent, ())))
 
