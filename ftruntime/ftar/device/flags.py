@@ -70,7 +70,6 @@ class Flags:
         assert len(queue) & (len(queue) - 1) == 0, "the kernel finds an operation's place by its low bits"
         self._flags = flags
         self._queue = queue
-        self._blocks = blocks
         self._heads = flags.data[HEADS::LINE]
         self._expired = flags.data[EXPIRED::LINE]
         self._fence = threading.Lock()
@@ -80,10 +79,6 @@ class Flags:
     def published(self) -> int:
         """The number of operations handed to the kernel so far, by ``publish`` or by the native loop."""
         return int(self._flags[TAIL])
-
-    @published.setter
-    def published(self, count: int) -> None:
-        self._flags[TAIL] = count
 
     @property
     def addresses(self) -> tuple[int, int]:
@@ -119,7 +114,7 @@ class Flags:
         assert number - self.done < len(self._queue), "the queue is full: an operation would be overwritten"
         self._queue[number % len(self._queue), : len(fields)] = fields
         self._order()
-        self.published = number + 1
+        self._flags[TAIL] = number + 1
         return number
 
     def abort(self, epoch: int) -> None:

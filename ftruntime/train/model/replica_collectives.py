@@ -114,13 +114,7 @@ def largest(own: int, group: dist.ProcessGroup | None = None) -> int:
 
 def largest_each(*own: int) -> list[int]:
     """Return ``largest`` of each value in ``own``, with one collective for all of them."""
-    if _uses_tree(None):
-        return _merged(list(own), lambda one, other: list(map(max, one, other)), None)
-    if not dist.is_initialized() or dist.get_world_size() == 1:
-        return list(own)
-    values = torch.tensor(own, dtype=torch.int64, device=_device(None))
-    dist.all_reduce(values, dist.ReduceOp.MAX)
-    return values.tolist()
+    return _reduced_each(list(own), max, dist.ReduceOp.MAX)
 
 
 def script_groups(beyond: Set[int] = frozenset()) -> list[Any]:
@@ -182,12 +176,15 @@ def _merged[T](own: T, merge: Callable[[T, T], T], group: dist.ProcessGroup | No
     return _broadcast(own, 0, group)
 
 
-def _summed(own: list[int]) -> list[int]:
+def _reduced_each(own: list[int], merge: Callable[[int, int], int], operation: Any) -> list[int]:
+    """Reduce each of ``own`` over the ranks. ``merge`` does on the tree what ``operation`` does in torch."""
     if _uses_tree(None):
-        return _merged(own, lambda one, other: list(map(operator.add, one, other)), None)
-    sums = torch.tensor(own, dtype=torch.int64, device=_device(None))
-    dist.all_reduce(sums)
-    return sums.tolist()
+        return _merged(own, lambda one, other: list(map(merge, one, other)), None)
+    if not dist.is_initialized() or dist.get_world_size() == 1:
+        return own
+    values = torch.tensor(own, dtype=torch.int64, device=_device(None))
+    dist.all_reduce(values, operation)
+    return values.tolist()
 
 
 def _reduced(own: int, operation: Any, group: dist.ProcessGroup | None) -> int:
@@ -211,9 +208,7 @@ def replica_digest(own: bytes) -> str:
     """Return one hash of the bytes ``own`` of all ranks, sensitive to their order. All ranks must call it."""
     position = dist.get_rank() if dist.is_initialized() else 0
     digest = hashlib.blake2b(b"%d:%b" % (position, own), digest_size=16).digest()
-    parts = list(struct.unpack("<4I", digest))
-    if dist.is_initialized() and dist.get_world_size() > 1:
-        parts = _summed(parts)
+    parts = _reduced_each(list(struct.unpack("<4I", digest)), operator.add, dist.ReduceOp.SUM)
     return "".join(f"{part & 0xFFFFFFFF:08x}" for part in parts)
 
 
@@ -225,7 +220,8 @@ def held_in_groups(own: bytes, size: int) -> bool:
     set, and every count must be a multiple of ``size``.
     """
     digest = int.from_bytes(hashlib.blake2b(own, digest_size=16).digest())
-    return not any(count % size for count in _summed([digest >> bit & 1 for bit in range(128)]))
+    counts = _reduced_each([digest >> bit & 1 for bit in range(128)], operator.add, dist.ReduceOp.SUM)
+    return not any(count % size for count in counts)
 
 
 def at_first_rank[T](position: int, act: Callable[[], T]) -> T:
