@@ -6,7 +6,7 @@ depends on the order in which ranks of one instant happen to run.
 
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +16,6 @@ from faultinject import AnyFault, Phase, Schedule, check
 from faultinject.vocabulary import OtherProgram
 from ftruntime.data import TextFileCorpus
 from ftruntime.log.eventlog import Entry
-from ftruntime.protocol import messages as m
 from ftruntime.protocol.batch import passes
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.ids import Address, Position, Replica
@@ -26,7 +25,7 @@ from ftruntime.protocol.step_time import close_limit_s
 
 from .cluster.consensus_store import STORE_LATENCY_S
 from .cluster.network import Network
-from .config.settings import RunSettings
+from .config.settings import Faults, RunSettings
 from .devices.checkpoint_storage import Storage
 from .devices.compute_time import ComputeModel
 from .devices.corpus import LOCALES, Corpus, FakerCorpus, Readable, Samples
@@ -38,9 +37,8 @@ from .faults.kinds import ON_RANKS, ON_THE_HUB
 from .job.commands import COMMAND_S, SEES_DEATH_S, Command, Inject, Report
 from .job.hosts import Hosts
 from .job.hub import APPLY_S, Hub
-from .job.interface import Crossing
 from .job.process import Process
-from .job.process_state import ProcessState
+from .job.process_state import Crossing, ProcessState
 from .job.spans import OnSpan
 from .shortcuts.folding import Folds
 from .shortcuts.lockstep import LockStep
@@ -49,7 +47,6 @@ from .shortcuts.upcoming_faults import DrawnFaults
 if TYPE_CHECKING:
     from .faults.fault_points import Points
 
-Faults = Schedule | Iterator[tuple[AnyFault, ...]]
 LOOKS_PER_SECOND = 4.0  # progress updates, in wall time
 STORAGE_S = 20.0  # a shard to or from checkpoint storage
 PARAMETERS = 7  # parameters are one seventh of a rank's state; the rest is the optimizer's
@@ -100,10 +97,12 @@ class Emulation:
         self.processes: dict[Address, Process] = {}
         self.messages_of_the_dead = 0
         self.completions = self.config.ftar.slots < 2
-        self._model_devices(settings)
+        self.storage_s, self.host_bps = STORAGE_S, settings.host_gbps * 1e9 / 8
+        self._shared = _shared(settings, self.config)
+        self.reduce_s = 1.0 / self._shared.compute.config.reduce_bps
         self.crossing = crossing
         self.positions: Sequence[Position] = range(ranks) if crossing is None else crossing.positions
-        self._look_every = max(1, ranks // 64)
+        self.resources_every = max(1, ranks // 64)  # steps between two entries on a rank's resources
         self.zombies: list[Process] = []  # leaders that are presumed dead
         self._root = beginning(self.config).lineage
         self._corpus = corpus or _corpus(settings, self.config.stream_count)
@@ -113,7 +112,7 @@ class Emulation:
         self.hub: Hub | None = None
         if crossing is None or crossing.is_hub:
             self.hub = Hub(self, schedule, on_span)
-        self._injector = Injector(self, self.hub, ON_RANKS, ON_THE_HUB)
+        self.injector = Injector(self, self.hub, ON_RANKS, ON_THE_HUB)
         self._faults = faults
         self.points: Points | None = None
         if points or any(fault.point for fault in schedule.faults):
@@ -122,18 +121,11 @@ class Emulation:
             self.points = Points(self, schedule)
         self.folds: Folds | None = None
         if settings.fold:
-            self._look_every = min(self._look_every, FOLDED_EVERY)  # few ranks run, so sampling is cheap
+            self.resources_every = min(self.resources_every, FOLDED_EVERY)  # few ranks run, so it is cheap
             self._faults = faults if isinstance(faults, Schedule | DrawnFaults) else DrawnFaults(faults)
             self.folds = Folds(self, self._faults)
         if crossing is not None:
             crossing.begin(self)
-
-    def _model_devices(self, settings: RunSettings) -> None:
-        """Set up the timing model and the settings that all devices share."""
-        self.storage_s, self.host_bps = STORAGE_S, settings.host_gbps * 1e9 / 8
-        self._compute = _compute(settings)
-        self.reduce_s = 1.0 / self._compute.reduce_bps
-        self._shared = _shared(settings, self._compute)
 
     # -- progress ----------------------------------------------------------------------------------
 
@@ -148,7 +140,7 @@ class Emulation:
 
     @property
     def faults_injected(self) -> list[AnyFault]:
-        return self._injector.happened
+        return self.injector.happened
 
     @property
     def replica_states(self) -> list[str]:
@@ -228,7 +220,7 @@ class Emulation:
         positions = self.network.touched_positions()
         if positions is None or (self.points is not None and self.points.waits):
             return None
-        return positions | self._injector.careful
+        return positions | self.injector.careful
 
     def tie(self) -> float:
         """Return the latest virtual time to which one ring may be simulated ahead of the others.
@@ -244,23 +236,9 @@ class Emulation:
             return
         now = self.kernel.now
         self.hub.finish(now)
-        self.log(["last_fault", min(now, self._injector.last_ended)])
-        final_states = self.final_states()
-        self.log(["end", now, final_states, reason])
-
-    def final_states(self) -> list[list[Any]]:
-        """Return a row for each leader: its replica, incarnation, step, lineage, and whether it is
-        healthy."""
-        return [self._final_state(r) for r in range(self.config.replicas) if (r, 0) in self.processes]
-
-    def _final_state(self, replica: Replica) -> list[Any]:
-        process = self.processes[replica, 0]
-        member = process.rank.member
-        healthy = (
-            process.alive and not process.stuck and process.backlog is None and member.me.incarnation > 0
-        )
-        device = process.device
-        return [replica, member.me.incarnation, device.step, device.lineage, healthy]
+        self.log(["last_fault", min(now, self.injector.last_ended)])
+        leaders = (self.processes.get((replica, 0)) for replica in range(self.config.replicas))
+        self.log(["end", now, [_final_state(leader) for leader in leaders if leader is not None], reason])
 
     def _meta(self) -> dict[str, object]:
         c, t = self.config, self.config.timeouts
@@ -330,7 +308,7 @@ class Emulation:
     def inject(self, faults: tuple[AnyFault, ...], now: float) -> None:
         """Make ``faults`` take effect now."""
         for fault in faults:
-            self._injector.inject(fault, now)
+            self.injector.inject(fault, now)
 
     def reached(self, point: str, address: Address, now: float) -> None:
         """Report that rank ``address`` reached the injection point ``point``, and inject any faults due."""
@@ -368,18 +346,9 @@ class Emulation:
         if not isinstance(message, Report):
             self.hosts.hear(message, now)
         elif self.hub is not None:
-            self.hub.hear(message, now)
+            self.hub.launcher.hear(message, now)
 
     # -- services for processes --------------------------------------------------------------------
-
-    def reach(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
-        """Deliver ``message`` from ``process`` to rank ``to`` of the same replica at time ``arrival``."""
-        if self.folds is not None:
-            self.folds.deliver(process, to, message, arrival)
-            return
-        process.sent += 1
-        mate = process.mates.get(to[1])
-        process.tell_mate(to, None if mate is None else mate.handler, message, arrival)
 
     def make_device(self, replica: Replica, position: Position) -> FingerprintDevice:
         """Return a new device, in the job's initial state, for a process that starts."""
@@ -392,18 +361,10 @@ class Emulation:
         device.step = self.config.origin.step
         return device
 
-    def running_replicas(self) -> list[Replica]:
-        """Return the replicas whose leader has a process here."""
-        return [replica for replica in range(self.config.replicas) if (replica, 0) in self.processes]
-
     @property
     def folded(self) -> dict[str, Any] | None:
         """Statistics on running identical ranks only once (``--fold``), or None if that is turned off."""
         return None if self.folds is None else self.folds.report()
-
-    @property
-    def injector(self) -> Injector:
-        return self._injector
 
     def _read(self, ranges: tuple[SampleRange, ...]) -> Samples:
         """Return the samples of ``ranges``. The attribute ``read`` is this method with a shared cache."""
@@ -412,45 +373,11 @@ class Emulation:
         named = self.folds is not None and isinstance(corpus, FakerCorpus)
         digest = corpus.name(ranges) if named else corpus.digest(ranges)  # type: ignore[attr-defined]
         named_so = [[r.stream, r.start, r.count] for r in ranges]
-        return Samples(Corpus(digest, lambda: self._tokens(ranges)), named_so)
 
-    def _tokens(self, ranges: tuple[SampleRange, ...]) -> bytes:
-        return b"".join(
-            self._corpus.tokens(r.stream, index)
-            for r in ranges
-            for index in range(r.start, r.start + r.count)
-        )
+        def tokens() -> bytes:
+            return b"".join(corpus.tokens(r.stream, r.start + n) for r in ranges for n in range(r.count))
 
-    def stored_state(self, name: str, position: Position, device: FingerprintDevice) -> tuple[Any, str]:
-        """Read a shard of the checkpoint ``name``, or of "initial". Return (state, "") or (None, problem)."""
-        if name == "initial":
-            return device.initial_state(), ""
-        return self.storage.read(name, position, device)
-
-    def damage(self, position: Position, damage: str) -> None:
-        """Damage a checkpoint's shard."""
-        self.storage.damage(position, damage, next((p.device for p in self.processes.values()), None))
-
-    # -- log entries about processes ---------------------------------------------------------------
-
-    def log_crash(self, process: ProcessState, cause: str, now: float) -> None:
-        """Log a process's crash. Nothing is logged if it had not yet registered with the store."""
-        (replica, position), incarnation = process.address, process.member.incarnation
-        if incarnation:
-            self.log(["crash", now, replica, incarnation, position, cause])
-
-    def changed(self, process: ProcessState, now: float) -> None:
-        """Log the resources that a process uses after an update, once in every few steps."""
-        device = process.device
-        if device.step % self._look_every == 0:
-            used = device.resources()
-            used["rings"] = len(process.rings)
-            used["shares"] = len(process.rank.member.shares)
-            weight = process.weight
-            member, position = process.member, process.address[1]
-            counts = {name: count * weight for name, count in used.items()}
-            entry = [member.replica, member.incarnation, position, device.step, weight, counts]
-            self.log(["resources", now, *entry])
+        return Samples(Corpus(digest, tokens), named_so)
 
 
 def levels(ranks: int, fan_out: int) -> tuple[Position, ...]:
@@ -463,17 +390,14 @@ def levels(ranks: int, fan_out: int) -> tuple[Position, ...]:
     return tuple(found)
 
 
-def _compute(settings: RunSettings) -> ComputeConfig:
-    return ComputeConfig(
-        forward_s=settings.step_seconds / 3,
-        backward_s=settings.step_seconds * 2 / 3,
-        apply_s=APPLY_S,
-        jitter=settings.jitter,
-    )
+def _final_state(leader: Process) -> list[Any]:
+    healthy = leader.alive and not leader.stuck and leader.backlog is None and leader.incarnation > 0
+    return [leader.address[0], leader.incarnation, leader.device.step, leader.device.lineage, healthy]
 
 
-def _shared(settings: RunSettings, compute: ComputeConfig) -> Shared:
-    config = settings.job_config()
+def _shared(settings: RunSettings, config: JobConfig) -> Shared:
+    step_s, jitter = settings.step_seconds, settings.jitter
+    compute = ComputeConfig(forward_s=step_s / 3, backward_s=step_s * 2 / 3, apply_s=APPLY_S, jitter=jitter)
     state = int(settings.state_gib * (1 << 30))
     params = state // PARAMETERS
     memory = MemoryConfig(hbm=int(settings.hbm_gib * (1 << 30)), params=params, optimizer=state - params)

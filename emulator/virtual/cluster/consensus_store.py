@@ -9,22 +9,20 @@ again here. A watch loses nothing: missed changes are delivered when the replica
 the newest for each record, lease and the head, which bounds the backlog.
 """
 
+import math
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
-
-import msgspec
+from typing import Any, Final, NamedTuple
 
 from ftruntime.log.headlog import HeadLog
 from ftruntime.protocol import store
 from ftruntime.protocol.head import Head
-from ftruntime.protocol.ids import MemberId, Replica
+from ftruntime.protocol.ids import Replica
 from ftruntime.protocol.register import Register
 
 from ..engine.kernel import Kernel
 
 Reply = Callable[[store.Answer, float], object]  # reply(answer, now)
 Deliver = Callable[[store.Change, float], object]  # deliver(change, now)
-Matches = Callable[[store.Request], bool]
 # One way, with the store's own consensus. 0 would break the order of simultaneous events.
 STORE_LATENCY_S: Final = 0.002
 BEFORE_REPORTS: Final = ()  # sort key: at one instant, store events precede hosts' reports
@@ -49,18 +47,12 @@ class Cut(NamedTuple):
     answers: bool
 
 
-class LostAnswers(msgspec.Struct):
-    """A fault that drops the answers to the next ``count`` matching requests, which still take effect."""
-
-    count: int
-    matches: Matches
-
-
 class EmulatedStore:
     """Serves the requests of ``ftruntime.protocol.store`` in virtual time.
 
     log:          called with the entries ``head``, ``register`` and ``fenced`` of the event log
     lists_checkpoints:  whether the log also gets the entries ``listed``
+    slowdowns:    the factors by which the faults in effect multiply the latency
     """
 
     def __init__(self, kernel: Kernel, log: Log, lists_checkpoints: bool = False) -> None:
@@ -73,10 +65,10 @@ class EmulatedStore:
         self._reached: dict[tuple[Replica, bool], float] = {}  # latest arrival, to and from a replica
         self._watchers: dict[Replica, Deliver] = {}
         self._missed: dict[Replica, dict[object, store.Change]] = {}
-        self._slow = 1.0
+        self.slowdowns: list[float] = []
         self._down_until = 0.0
         self._cuts: list[Cut] = []
-        self._lost: list[LostAnswers] = []
+        self._answers_to_lose = 0
         self._stale: tuple[store.View, float] | None = None
 
     @property
@@ -108,7 +100,7 @@ class EmulatedStore:
     def _travel(self, replica: Replica, to_store: bool) -> float:
         """Return the arrival time of a message sent now to or from the store. Each direction is FIFO."""
         way = (replica, to_store)
-        at = self._kernel.now + STORE_LATENCY_S * self._slow
+        at = self._kernel.now + STORE_LATENCY_S * math.prod(self.slowdowns)
         at = self._reached[way] = max(at, self._reached.get(way, 0.0))
         return at
 
@@ -118,17 +110,20 @@ class EmulatedStore:
             return
         for asked in waiting:
             answer = self._execute(asked.request, now)
-            if not self._loses(asked.request) and not self._is_cut(asked.replica, answers=True):
+            if self._answers_to_lose and isinstance(asked.request, store.Cas):
+                self._answers_to_lose -= 1
+            elif not self._is_cut(asked.replica, answers=True):
                 at = self._travel(asked.replica, to_store=False)
-                self._kernel.at(at, self._answer, (self._connection, asked.reply, answer))
+                self._kernel.at(at, self._arrive, (self._connection, asked.reply, answer))
             self._publish()
         self._register.expire_due(now)
         self._publish()
 
-    def _answer(self, which: tuple[int, Reply, store.Answer], now: float) -> None:
-        connection, reply, answer = which
+    def _arrive(self, which: tuple[int, Callable[[Any, float], object], object], now: float) -> None:
+        """Hand an answer or a change to a replica, unless a restart has dropped it on the way."""
+        connection, hear, message = which
         if connection == self._connection:
-            reply(answer, now)
+            hear(message, now)
 
     def _execute(self, request: store.Request, now: float) -> store.Answer:
         register, before = self._register, self._register.head
@@ -139,15 +134,12 @@ class EmulatedStore:
                 for entry in self._head_log.entries(before, head, live, now):
                     self._log(entry)
             case store.Put(record=record), store.PutDone(fenced=True):
-                self._note_fenced(record.member, now)
+                self._log(["fenced", now, record.member.replica, record.member.incarnation])
             case store.Renew(member=member), store.Renewed(fenced=True):
-                self._note_fenced(member, now)
+                self._log(["fenced", now, member.replica, member.incarnation])
             case store.Renew(member=member), _:
                 self._kernel.afar(register.leases[member].expires, BEFORE_REPORTS, self._serve, None)
         return answer
-
-    def _note_fenced(self, member: MemberId, now: float) -> None:
-        self._log(["fenced", now, member.replica, member.incarnation])
 
     def _outdated(self, request: store.Request, now: float) -> store.View | None:
         """Return the stale view with which a lagging server answers ``request``, or None."""
@@ -182,12 +174,7 @@ class EmulatedStore:
             missed[key] = change
         else:
             delivery = (self._connection, self._watchers[replica], change)
-            self._kernel.at(self._travel(replica, to_store=False), self._news, delivery)
-
-    def _news(self, which: tuple[int, Deliver, store.Change], now: float) -> None:
-        connection, deliver, change = which
-        if connection == self._connection:
-            deliver(change, now)
+            self._kernel.at(self._travel(replica, to_store=False), self._arrive, delivery)
 
     def _catch_up(self, _: object, now: float) -> None:
         """Deliver missed changes to replicas whose partition has ended."""
@@ -198,11 +185,6 @@ class EmulatedStore:
                     self._tell(replica, change)
 
     # -- faults -----------------------------------------------------------------------------------
-
-    def slow_down(self, factor: float) -> None:
-        """Multiply the latency by ``factor`` from now on; 1 restores it."""
-        assert factor > 0.0
-        self._slow = factor
 
     def unavailable(self, seconds: float) -> None:
         """Ignore all requests for the next ``seconds``. Afterwards every lease gets its full time again."""
@@ -217,17 +199,9 @@ class EmulatedStore:
             for lease in self._register.leases.values():
                 self._kernel.afar(lease.expires, BEFORE_REPORTS, self._serve, None)
 
-    def lose_answers(self, count: int, matches: Matches = lambda request: True) -> None:
-        """Carry out the next ``count`` requests that match, and never answer them."""
-        self._lost.append(LostAnswers(count, matches))
-
-    def _loses(self, request: store.Request) -> bool:
-        for lost in self._lost:
-            if lost.matches(request):
-                lost.count -= 1
-                self._lost = [rest for rest in self._lost if rest.count > 0]
-                return True
-        return False
+    def lose_answers(self, count: int) -> None:
+        """Carry out the next ``count`` changes of the head, and never answer them."""
+        self._answers_to_lose += count
 
     def change_leader(self, down_s: float, stale_s: float) -> None:
         """Emulate an election among the store's servers, which makes the store unavailable for ``down_s``.

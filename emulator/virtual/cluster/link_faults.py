@@ -43,8 +43,11 @@ class Group(NamedTuple):
     """Selects the ranks that match every field. An empty field matches any rank."""
 
     replicas: frozenset[Replica] = frozenset()
-    buildings: frozenset[int] = frozenset()
     positions: frozenset[int] = frozenset()
+
+    def has(self, address: Address) -> bool:
+        replicas, positions = self
+        return (not replicas or address[0] in replicas) and (not positions or address[1] in positions)
 
 
 EVERYONE = Group()
@@ -60,6 +63,9 @@ class LinkFault(NamedTuple):
     target: Group = EVERYONE
     amount: float = 0.0
     seed: int = 0
+
+    def hits(self, source: Address, target: Address, time: float) -> bool:
+        return self.start <= time < self.end and self.source.has(source) and self.target.has(target)
 
     def check(self) -> None:
         """Raise ConfigError if a field is invalid, and name its value."""
@@ -111,18 +117,10 @@ _LATE: dict[LinkFaultKind, Callable[[float, int], float]] = {
 }
 
 
-def _positions(groups: list[Group]) -> frozenset[Position] | None:
-    """Return the positions in any of ``groups``, or None for all."""
-    if not all(group.positions for group in groups):
-        return None
-    return frozenset(position for group in groups for position in group.positions)
-
-
 class LinkFaults:
     """Tracks all link faults and their after-effects: broken connections and delayed messages."""
 
-    def __init__(self, building: Callable[[Replica], int], reset_after: float) -> None:
-        self._building = building
+    def __init__(self, reset_after: float) -> None:
         self._reset_after = reset_after
         self._faults: list[LinkFault] = []
         self._broken: dict[Link, LinkFailure] = {}
@@ -136,7 +134,7 @@ class LinkFaults:
         fault.check()
         self._faults.append(fault)
         for address, until in self._until.items():
-            if self._within(fault.source, address):
+            if fault.source.has(address):
                 self._until[address] = max(until, fault.end)
         self._quiet = max(self._quiet, fault.end)
 
@@ -153,18 +151,14 @@ class LinkFaults:
         answer depends only on the faults and on what this address has sent."""
         until = self._until.get(address)
         if until is None:
-            ends = [fault.end for fault in self._faults if self._within(fault.source, address)]
+            ends = [fault.end for fault in self._faults if fault.source.has(address)]
             until = self._until[address] = max(ends, default=0.0)
         return now < until
 
     def positions(self) -> frozenset[Position] | None:
         """Return the positions whose messages a fault may affect, or None for all."""
-        return _positions([fault.source for fault in self._faults])
-
-    def _sends(self, group: Group, replica: Replica) -> bool:
-        return (not group.replicas or replica in group.replicas) and (
-            not group.buildings or self._building(replica) in group.buildings
-        )
+        each = [fault.source.positions for fault in self._faults]
+        return frozenset[Position]().union(*each) if all(each) else None
 
     def begin(self, source: Address, target: Address, now: float) -> float:
         """Return when a message that is sent at ``now`` departs, or infinity if it will never arrive."""
@@ -197,7 +191,7 @@ class LinkFaults:
         while moved:
             moved = False
             for fault in self._faults:
-                if fault.kind is LinkFaultKind.DOWN and self._hits(fault, source, target, time):
+                if fault.kind is LinkFaultKind.DOWN and fault.hits(source, target, time):
                     time, moved = fault.end, True
         return time
 
@@ -216,7 +210,7 @@ class LinkFaults:
 
     def _loses(self, link: Link, time: float) -> bool:
         for fault in self._faults:
-            if fault.kind is LinkFaultKind.LOSSY and self._hits(fault, *link, time):
+            if fault.kind is LinkFaultKind.LOSSY and fault.hits(*link, time):
                 number = self._sent[link] = self._sent.get(link, 0) + 1
                 (a, b), (c, d) = link
                 draw = mix(fault.seed ^ mix(a << 48 ^ b << 24 ^ mix(c << 48 ^ d << 24 ^ number)))
@@ -228,7 +222,7 @@ class LinkFaults:
         """Return the seconds by which faults delay a message, or infinity if the sender gives it up."""
         late = 0.0
         for fault in self._faults:
-            if fault.kind in _LATE and self._hits(fault, *link, time):
+            if fault.kind in _LATE and fault.hits(*link, time):
                 late += _LATE[fault.kind](fault.amount, self._draw(fault, link))
         return late
 
@@ -242,25 +236,14 @@ class LinkFaults:
     def doubles(self, source: Address, target: Address, time: float) -> bool:
         """Whether what ``source`` sends to ``target`` at ``time`` arrives twice."""
         link, double = (source, target), LinkFaultKind.DOUBLE
-        hits = [f for f in self._faults if f.kind is double and self._hits(f, source, target, time)]
+        hits = [f for f in self._faults if f.kind is double and f.hits(source, target, time)]
         return any([self._draw(fault, link) < fault.amount * (MASK + 1) for fault in hits])
-
-    def _hits(self, fault: LinkFault, source: Address, target: Address, time: float) -> bool:
-        return (
-            fault.start <= time < fault.end
-            and self._within(fault.source, source)
-            and self._within(fault.target, target)
-        )
-
-    def _within(self, group: Group, address: Address) -> bool:
-        replica, position = address
-        return self._sends(group, replica) and (not group.positions or position in group.positions)
 
     def bandwidth(self, source: Address, target: Address, time: float) -> float:
         """Return the factor by which faults scale the bandwidth of the link at ``time``."""
         factor = 1.0
         for fault in self._faults:
-            if fault.kind is LinkFaultKind.BANDWIDTH and self._hits(fault, source, target, time):
+            if fault.kind is LinkFaultKind.BANDWIDTH and fault.hits(source, target, time):
                 factor *= fault.amount
         return factor
 

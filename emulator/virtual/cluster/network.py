@@ -98,7 +98,7 @@ class Network:
     def __init__(self, replicas: int, ranks_per_replica: int, config: NetworkConfig) -> None:
         self.topology = Topology(replicas, ranks_per_replica, config)
         self.faulty = self.doubled = False
-        self._faults = LinkFaults(self.topology.building, config.reset_after_s)
+        self._faults = LinkFaults(config.reset_after_s)
         self.rings_per_nic = [1] * replicas
         self._ranks = ranks_per_replica
         self._free = [0.0] * (replicas * ranks_per_replica)

@@ -7,7 +7,7 @@ from ..cluster.link_faults import LinkFaultKind
 from ..devices.compute_time import Slowdown
 from ..job.process import Process
 from ..job.process_faults import fail, faults_of
-from .injector import Effects, Injector
+from .injector import Injector
 from .network import hinder
 
 FLIPPED_BIT = 17
@@ -45,7 +45,9 @@ def out_of_memory(i: Injector, fault: v.OutOfMemory, now: float) -> None:
 def slow(i: Injector, fault: v.Slow, now: float) -> None:
     """Slow down the target's links or its device, until the fault ends."""
     if fault.part == "link":
-        _slow_link(i, fault, now)
+        for spell in _spells(fault, now):
+            hinder(i, fault, LinkFaultKind.BANDWIDTH, min(1.0, 1.0 / fault.factor), *spell)
+        i.later(fault.duration, fault)
         return
     targets = i.targets(fault)
     slowdowns = tuple(Slowdown(begin, end, fault.factor) for begin, end in _spells(fault, now))
@@ -57,12 +59,6 @@ def slow(i: Injector, fault: v.Slow, now: float) -> None:
             process.device.forget_slowdowns(now)
 
     i.later(fault.duration, fault, end)
-
-
-def _slow_link(i: Injector, fault: v.Slow, now: float) -> None:
-    for begin, end in _spells(fault, now):
-        hinder(i, fault, LinkFaultKind.BANDWIDTH, min(1.0, 1.0 / fault.factor), begin, end)
-    i.later(fault.duration, fault)
 
 
 def _spells(fault: v.Slow, now: float) -> list[tuple[float, float]]:
@@ -108,19 +104,4 @@ def _corrupt_state(i: Injector, fault: v.CorruptParameter | v.CorruptOptimizer, 
         process.device.flip_state(part, fault.bits)
         if process.pending and process.pending[0] == "installed":  # or the log would show a repair
             process.pending[-2] = process.device.digest()
-    i.for_good(fault)
-
-
-EFFECTS: Effects = {
-    v.UncorrectableEcc: uncorrectable_ecc,
-    v.GpuLost: gpu_lost,
-    v.GpuBroken: gpu_broken,
-    v.GpuRepaired: gpu_repaired,
-    v.OutOfMemory: out_of_memory,
-    v.Slow: slow,
-    v.CorruptGradient: corrupt_gradient,
-    v.NanGradient: nan_gradient,
-    v.InfGradient: inf_gradient,
-    v.CorruptParameter: corrupt_parameter,
-    v.CorruptOptimizer: corrupt_optimizer,
-}
+    i.lasting.append(fault)  # its damage is never undone

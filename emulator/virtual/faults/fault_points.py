@@ -18,6 +18,7 @@ from ftruntime.protocol.rank import Rank
 from ..job.commands import Inject
 from ..job.interface import EmulatedJob
 from ..job.process import CARRY_OUT, Process
+from ..job.process_state import ProcessState
 from .mark import Reached
 
 OWN = (v.Crash, v.Hang, v.Pause, v.LinkFlap)  # faults of one rank that touch no other at the same instant
@@ -36,7 +37,7 @@ class Points:
         """Whether any pending fault is scheduled at a named injection point."""
         return self._agenda.waits_for_points
 
-    def watch(self, process: Process) -> None:
+    def watch(self, process: ProcessState) -> None:
         """Wrap the protocol step of ``process`` to count injection points and mark those with a fault."""
         step, hear_chunk, rank = process.step, process.hear_chunk, process.rank
 
@@ -75,7 +76,7 @@ class Points:
             self._job.command(Inject(others), now)
         return own
 
-    def strike(self, process: Process, name: str, now: float) -> None:
+    def strike(self, process: ProcessState, name: str, now: float) -> None:
         """Inject the faults that are due when ``process`` reaches the injection point ``name``."""
         if self._job.processes.get(process.address) is process:
             self._job.inject(self.reach(name, process.address, now), now)

@@ -1,5 +1,6 @@
 """Injects scheduled faults into an emulated job and logs them. ``kinds.py`` has each kind's handler."""
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
@@ -12,7 +13,6 @@ from ..job.commands import Life
 from ..job.hub import Hub
 from ..job.interface import EmulatedJob
 from ..job.process import Process
-from .overlap import Overlap
 
 MANY = ("building", "link")  # targets for which the log also lists the replicas
 
@@ -25,6 +25,7 @@ class Injector:
     last_ended:  the virtual time at which a fault last ended
     careful:     positions whose rings must not be simulated ahead of the others, because a message may abort
                  the round even on healthy links
+    pauses:      how many faults hold each process up
     """
 
     def __init__(self, job: EmulatedJob, hub: Hub | None, effects: Effects, of_the_hub: Effects) -> None:
@@ -36,7 +37,7 @@ class Injector:
         self.lasting: list[AnyFault] = []
         self.last_ended = 0.0
         self.careful: frozenset[Position] = frozenset()
-        self.slowdowns, self.pauses = Overlap(), Overlap()
+        self.pauses = Counter[Process]()
         self._of_lives: list[tuple[Life, AnyFault]] = []
 
     def inject(self, fault: AnyFault, now: float) -> None:
@@ -44,28 +45,19 @@ class Injector:
         self.job.alike.settle_all()
         if self.job.folds is not None:
             self.job.folds.happens(fault)
-        self.noted(fault, now)
-        if self.runs_hub or type(fault) not in self._of_the_hub:
-            self._effects[type(fault)](self, fault, now)
-
-    def noted(self, fault: AnyFault, now: float) -> None:
-        """Record that ``fault`` happens now, without carrying it out."""
         self.happened.append(fault)
         self._log("fault", fault, now)
-        ends = now + getattr(fault, "duration", 0.0)
-        self.last_ended = max(self.last_ended, ends)
+        self.last_ended = max(self.last_ended, now + getattr(fault, "duration", 0.0))
+        if self.runs_hub or type(fault) not in self._of_the_hub:
+            self._effects[type(fault)](self, fault, now)
 
     def _log(self, kind: str, fault: AnyFault, now: float) -> None:
         """Log ``fault`` only in the coordinating process, so that several workers do not repeat it."""
         if self.runs_hub:
-            self.job.log([kind, now, self._entry(fault)])
-
-    def _entry(self, fault: AnyFault) -> dict[str, Any]:
-        entry: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(fault))  # lists, as a file has them
-        target = fault.target()
-        if target.name in MANY:
-            entry["replicas"] = sorted(target.replicas(self.job.shape))
-        return entry
+            entry = msgspec.json.decode(msgspec.json.encode(fault))  # lists, as a file has them
+            if (target := fault.target()).name in MANY:
+                entry["replicas"] = sorted(target.replicas(self.job.shape))
+            self.job.log([kind, now, entry])
 
     # -- helpers for the handlers ------------------------------------------------------------------
 
@@ -97,10 +89,6 @@ class Injector:
         for each in over:
             self._of_lives.remove(each)
             self._healed(each[1], now)
-
-    def for_good(self, fault: AnyFault) -> None:
-        """Record that ``fault`` never ends, because its damage is not undone."""
-        self.lasting.append(fault)
 
     @property
     def hub(self) -> Hub:

@@ -6,7 +6,7 @@ from typing import Any
 from faultinject import vocabulary as v
 
 from ..cluster.link_faults import Group, LinkFault, LinkFaultKind
-from .injector import Effects, Injector
+from .injector import Injector
 
 
 def hinder(
@@ -23,13 +23,13 @@ def _ways(i: Injector, fault: v.AnyFault) -> Iterator[tuple[Group, Group]]:
     """The (sender, receiver) groups of the affected messages."""
     shape, target = i.job.shape, fault.target()
     if target.name == "link":
-        one, other = (Group(frozenset({r}), frozenset(), frozenset({p})) for r, p in target.value)
+        one, other = (Group(frozenset({r}), frozenset({p})) for r, p in target.value)
         yield from ((one, other), (other, one))
     elif target.name == "groups":
         sides = [Group(frozenset(group)) for group in target.value]
         yield from ((a, b) for a in sides for b in sides if a is not b)
     else:
-        yield Group(target.replicas(shape), frozenset(), target.positions(shape)), Group()
+        yield Group(target.replicas(shape), target.positions(shape)), Group()
 
 
 def link_flap(i: Injector, fault: v.LinkFlap, now: float) -> None:
@@ -99,14 +99,3 @@ def _cut_store(
         asks = not fault.one_way or n == 0
         answers = not fault.one_way or with_store[0] == 0
         i.hub.store.cut(side, fault.duration, requests=asks, answers=answers)
-
-
-EFFECTS: Effects = {
-    v.Partition: partition,
-    v.LinkFlap: link_flap,
-    v.MessageLoss: message_loss,
-    v.MessageDelay: message_delay,
-    v.MessageReorder: message_reorder,
-    v.MessageDuplicate: message_duplicate,
-    v.BandwidthLoss: bandwidth_loss,
-}

@@ -2,7 +2,7 @@
 
 from faultinject import vocabulary as v
 
-from .injector import Effects, Injector
+from .injector import Injector
 
 
 def launcher_delay(i: Injector, fault: v.LauncherDelay, now: float) -> None:
@@ -57,16 +57,3 @@ def other_program(i: Injector, fault: v.OtherProgram, now: float) -> None:
     i.later(
         fault.duration, fault, lambda now: launcher.configure_again(fault.replica, now) if strikes else None
     )
-
-
-EFFECTS: Effects = {
-    v.LauncherDelay: launcher_delay,
-    v.LauncherEarly: launcher_early,
-    v.LauncherTwice: launcher_twice,
-    v.LauncherDown: launcher_down,
-    v.Drain: drain,
-    v.ScaleDown: scale_down,
-    v.ScaleUp: scale_up,
-    v.ConfigChanged: config_changed,
-    v.OtherProgram: other_program,
-}

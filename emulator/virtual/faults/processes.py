@@ -1,5 +1,6 @@
 """Injects process faults: crashes, hangs, pauses and wrong clocks."""
 
+from collections import Counter
 from collections.abc import Callable
 
 from faultinject import vocabulary as v
@@ -7,7 +8,7 @@ from faultinject.spares import BREAK_HOSTS
 
 from ..job.process import Process
 from ..job.process_faults import wrong_clock
-from .injector import Effects, Injector
+from .injector import Injector
 
 
 def crash(i: Injector, fault: v.Crash, now: float) -> None:
@@ -42,14 +43,14 @@ def pause(i: Injector, fault: v.Pause, now: float) -> None:
 def _pause(i: Injector, processes: list[Process]) -> Callable[[float], None]:
     """Pause ``processes``, and return the function that ends this pause. Other pauses may hold them
     longer."""
+    i.pauses.update(processes)
     for process in processes:
-        i.pauses.begin(process)
         process.pause()
 
     def resume(now: float) -> None:
+        i.pauses -= Counter(processes)
         for process in processes:
-            i.pauses.end(process)
-            if not i.pauses.affects(process):
+            if process not in i.pauses:
                 process.resume(now)
 
     return resume
@@ -70,7 +71,7 @@ def zombie(i: Injector, fault: v.Zombie, now: float) -> None:
 def replica_lost_for_ever(i: Injector, fault: v.ReplicaLostForEver, now: float) -> None:
     leader = i.job.processes.get((fault.replica, 0))
     if leader is not None:
-        i.job.log_crash(leader, fault.cause or "lost for ever", now)
+        leader.log_crash(fault.cause or "lost for ever", now)
     if i.runs_hub:
         i.hub.launcher.lose(fault.replica, now)
 
@@ -95,15 +96,3 @@ def clock_jump(i: Injector, fault: v.ClockJump, now: float) -> None:
     i.carefully(fault)
     for process in targets:
         wrong_clock(process).jump(fault.jump, now)
-
-
-EFFECTS: Effects = {
-    v.Crash: crash,
-    v.Hang: hang,
-    v.HangAtStart: hang_at_start,
-    v.Pause: pause,
-    v.Zombie: zombie,
-    v.ReplicaLostForEver: replica_lost_for_ever,
-    v.ClockSkew: clock_skew,
-    v.ClockJump: clock_jump,
-}

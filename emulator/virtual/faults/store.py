@@ -1,17 +1,16 @@
 """Injects faults of the consensus store, which ``emulator/virtual/cluster/consensus_store.py`` implements."""
 
 from faultinject import vocabulary as v
-from ftruntime.protocol.store import Cas
 
-from .injector import Effects, Injector
+from .injector import Injector
 
 STORE_RESTART_S = 1.0
 
 
 def store_slow(i: Injector, fault: v.StoreSlow, now: float) -> None:
-    store = i.hub.store
-    store.slow_down(i.slowdowns.begin(store, fault.factor))
-    i.later(fault.duration, fault, lambda now: store.slow_down(i.slowdowns.end(store, fault.factor)))
+    slowdowns = i.hub.store.slowdowns
+    slowdowns.append(fault.factor)
+    i.later(fault.duration, fault, lambda now: slowdowns.remove(fault.factor))
 
 
 def store_away(i: Injector, fault: v.StoreAway, now: float) -> None:
@@ -25,7 +24,7 @@ def store_restart(i: Injector, fault: v.StoreRestart, now: float) -> None:
 
 
 def store_lost_answer(i: Injector, fault: v.StoreLostAnswer, now: float) -> None:
-    i.hub.store.lose_answers(fault.count, lambda request: isinstance(request, Cas))
+    i.hub.store.lose_answers(fault.count)
 
 
 def store_leader_change(i: Injector, fault: v.StoreLeaderChange, now: float) -> None:
@@ -46,14 +45,3 @@ def store_restored_old(i: Injector, fault: v.StoreRestoredOld, now: float) -> No
         i.hub.store.restart_older(versions, STORE_RESTART_S)
     else:
         i.later(STORE_RESTART_S, fault)
-
-
-EFFECTS: Effects = {
-    v.StoreSlow: store_slow,
-    v.StoreAway: store_away,
-    v.StoreRestart: store_restart,
-    v.StoreLostAnswer: store_lost_answer,
-    v.StoreLeaderChange: store_leader_change,
-    v.StoreEmpty: store_empty,
-    v.StoreRestoredOld: store_restored_old,
-}

@@ -5,7 +5,7 @@ import math
 from faultinject import vocabulary as v
 
 from ..job.process_faults import faults_of
-from .injector import Effects, Injector
+from .injector import Injector
 
 
 def corrupt_chunk(i: Injector, fault: v.CorruptChunk, now: float) -> None:
@@ -39,8 +39,9 @@ def donor_slow(i: Injector, fault: v.DonorSlow, now: float) -> None:
 
 
 def checkpoint_damaged(i: Injector, fault: v.CheckpointDamaged, now: float) -> None:
-    i.job.damage(fault.position, fault.damage)
-    i.for_good(fault)
+    device = next((process.device for process in i.job.processes.values()), None)
+    i.job.storage.damage(fault.position, fault.damage, device)
+    i.lasting.append(fault)  # its damage is never undone
 
 
 def disk_full(i: Injector, fault: v.DiskFull, now: float) -> None:
@@ -66,16 +67,3 @@ def loader_slow(i: Injector, fault: v.LoaderSlow, now: float) -> None:
 def loader_killed(i: Injector, fault: v.LoaderKilled, now: float) -> None:
     for process in i.targets(fault):
         faults_of(process).late.append((math.inf, fault.seconds))
-
-
-EFFECTS: Effects = {
-    v.CorruptChunk: corrupt_chunk,
-    v.CorruptRange: corrupt_range,
-    v.DonorLost: donor_lost,
-    v.DonorSlow: donor_slow,
-    v.CheckpointDamaged: checkpoint_damaged,
-    v.DiskFull: disk_full,
-    v.LoaderStuck: loader_stuck,
-    v.LoaderSlow: loader_slow,
-    v.LoaderKilled: loader_killed,
-}

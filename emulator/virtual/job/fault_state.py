@@ -9,19 +9,15 @@ import math
 class Clock:
     """A clock with its own rate and offset."""
 
-    __slots__ = ("_rate", "_shown", "_since")
+    __slots__ = ("_shown", "_since", "rate")
 
     def __init__(self) -> None:
         self._since = self._shown = 0.0
-        self._rate = 1.0
+        self.rate = 1.0
 
     def read(self, now: float) -> float:
         """Return the time that this clock shows at the true time ``now``."""
-        return self._shown + (now - self._since) * self._rate
-
-    def lasts(self, seconds: float) -> float:
-        """Return the true duration of ``seconds`` on this clock."""
-        return seconds / self._rate
+        return self._shown + (now - self._since) * self.rate
 
     def jump(self, seconds: float, now: float) -> None:
         self._shown, self._since = self.read(now) + seconds, now
@@ -29,7 +25,7 @@ class Clock:
     def run(self, rate: float, now: float) -> None:
         """Multiply this clock's speed by ``rate`` from ``now`` on. A call with 1 / rate undoes that."""
         self._shown, self._since = self.read(now), now
-        self._rate *= rate
+        self.rate *= rate
 
 
 class ProcessFaults:
@@ -46,19 +42,6 @@ class ProcessFaults:
     other_program: set only at a leader: whether its replica's results differ from the job's
     """
 
-    __slots__ = (
-        "asks",
-        "chunks",
-        "clock",
-        "doom",
-        "full_until",
-        "host_slow",
-        "late",
-        "other_program",
-        "ranges",
-        "samples_at",
-    )
-
     def __init__(self) -> None:
         self.clock: Clock | None = None
         self.doom = ""
@@ -74,7 +57,3 @@ class ProcessFaults:
         slow = sum(seconds for until, seconds in self.late if now < until)
         self.late = [(until, seconds) for until, seconds in self.late if now < until < math.inf]
         return max(now, self.samples_at) + slow
-
-    def lasts(self, seconds: float) -> float:
-        """How long a timer of ``seconds`` really takes."""
-        return seconds if self.clock is None else self.clock.lasts(seconds)

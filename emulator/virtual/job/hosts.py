@@ -90,7 +90,7 @@ class Hosts:
         if 0 in team:
             if command.other_program:
                 faults_of(team[0]).other_program = True
-            job.the_hub.watch(team[0])
+            job.the_hub.store.watch(replica, team[0].watched)
             until = job.settings.steps if job.settings.agreed_end else 0
             team[0].handle(e.Started(until), now)
 
@@ -141,7 +141,7 @@ class Hosts:
     def crashed(self, process: Process, cause: str, now: float) -> None:
         """Kill ``process`` as a fault does, log the crash, and report it to its launcher."""
         if process.alive:
-            self._job.log_crash(process, cause, now)
+            process.log_crash(cause, now)
             self.kill(process, now)
             self._job.report(Died(process.life, process.address[1]), now)
 

@@ -5,9 +5,11 @@ entries about a device record what the device actually did.
 """
 
 import math
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from faultinject import Phase
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
@@ -15,7 +17,7 @@ from ftruntime.protocol import store as s
 from ftruntime.protocol.batch import sample_count
 from ftruntime.protocol.errors import ErrorClass, ErrorReport, passes_differ
 from ftruntime.protocol.geometry import Geometry, geometry
-from ftruntime.protocol.ids import Address, Replica
+from ftruntime.protocol.ids import Address
 from ftruntime.protocol.plan import Plan
 from ftruntime.protocol.task import Part, Task
 
@@ -24,24 +26,12 @@ from ..devices.corpus import Samples
 from ..devices.memory import OutOfMemory
 from ..engine.kernel import Handler
 from . import link_errors as broken_links
+from . import shard_effects
 from .ftar_model import GIVE_UP
-from .process_faults import asks_doomed_donor, kernel_fails, samples_at, send_spoilt, sends_range
+from .process_faults import asks_doomed_donor, kernel_fails, send_spoilt, sends_range
 from .process_state import ProcessState
-from .resending import send_again
-from .ring_buffers import RingBuffers, RingLink
-from .shard_effects import (
-    attest,
-    find_checkpoints,
-    free_sums,
-    install,
-    keep_sums,
-    prove,
-    recompute,
-    restore,
-    save_shard,
-    seal_checkpoint,
-    sum_up,
-)
+from .resending import Resending
+from .ring_buffers import RingBuffers
 
 
 class Process(ProcessState):
@@ -123,7 +113,7 @@ class Process(ProcessState):
         if self.computing == event.round:
             self.computed()
             if self.leads:
-                self.job.the_hub.reducing(self, event.round, now)
+                self.job.the_hub.enters(self, Phase.FTAR, event.round, now)
         self.handle(event, now)
 
     def computed(self) -> None:
@@ -143,8 +133,11 @@ class Process(ProcessState):
         if entry:  # empty: the log has it already
             entry[1] = now
             self.job.log(entry)
-        if event.round >= 0:
-            self.job.changed(self, now)
+        if event.round >= 0 and self.device.step % self.job.resources_every == 0:
+            used = self.device.resources()
+            used["rings"], used["shares"] = len(self.rings), len(self.rank.member.shares)
+            counts = {name: count * self.weight for name, count in used.items()}
+            self.job.log(self.entry("resources", now, self.device.step, self.weight, counts))
         self.handle(event, now)
 
     # -- pause and resume ------------------------------------------------------------------------
@@ -168,9 +161,8 @@ class Process(ProcessState):
     def stick(self, now: float) -> None:
         """Make the process hang: it stays alive, but handles no event."""
         self.job.alike.settle(self.lane)
-        member = self.member
-        if member.incarnation and self.alive and not self.stuck:
-            self.job.log(["hangs", now, member.replica, member.incarnation, self.address[1]])
+        if self.incarnation and self.alive and not self.stuck:
+            self.job.log(self.entry("hangs", now))
         self.stuck = self.deaf = True
         self.job.hosts.report_heartbeat(self, now)
 
@@ -237,7 +229,10 @@ class Process(ProcessState):
                 asks_doomed_donor(self, message, to, now)
             self._transmit(to, message, size, now, Process.handle)
         elif self.unsent or self.job.network.touched(self.address, now):
-            self._tell_mate(to, message, now)
+            if to not in self.unsent:  # the link may fail, and the message then needs retries
+                self.unsent[to] = deque()
+                self.job.kernel.at(now, Resending(self, to, now).again, None)
+            self.unsent[to].append(message)
         elif self.job.folds is not None:
             self.job.folds.tell(self, to, message, now)
         else:
@@ -285,13 +280,6 @@ class Process(ProcessState):
         if not yes:
             self.no_at = arrival
         return self.no_at == arrival
-
-    def _tell_mate(self, to: Address, message: m.Message, now: float) -> None:
-        """Queue a message for a rank of the own replica, over a link that may fail and then needs retries."""
-        waiting = self.unsent.get(to)
-        if waiting is None:
-            waiting = send_again(self, to, now)
-        waiting.append(message)
 
     def _transmit(
         self,
@@ -347,9 +335,6 @@ class Process(ProcessState):
         self.host_free = max(now, self.host_free) + seconds
         self._transmit(effect.to, message, HOST, now, Process.on_range, extra=self.host_free - now)
 
-    def connect(self, effect: f.Connect, now: float) -> None:
-        """Do nothing, because the time for making connections is part of the warm-up."""
-
     # -- compute ---------------------------------------------------------------------------------
 
     def launch(self, effect: f.Launch, now: float) -> None:
@@ -357,7 +342,8 @@ class Process(ProcessState):
         plan, task = effect.plan, effect.task
         if kernel_fails(self, now):
             return
-        fed_at = samples_at(self, effect.reuse, now)
+        # A step that reuses its gradients does not wait for the loader.
+        fed_at = now if self.faults is None or effect.reuse else self.faults.waits_for_samples(now)
         if fed_at > now:
             self.job.hosts.report_wait(self, fed_at, now)
         begin = max(self.warm_at, fed_at)
@@ -384,7 +370,7 @@ class Process(ProcessState):
         if self.rank.leader is not None:
             self._began_at, self._step_s = now, max(launched.ready[-1] - now, self.device.compute_s)
         if self.leads:
-            self.job.the_hub.computing(self, plan.round, launched.ready[0], now)
+            self.job.the_hub.computing(self, launched.ready[0], now)
             if not launched.reused:
                 self.job.kernel.at(begin, self.handler, e.UpdateKnown(plan, UPDATE_SETTINGS))
         if expected and (wrong := self.device.differing_bucket(expected)) >= 0:
@@ -394,7 +380,7 @@ class Process(ProcessState):
             took = e.Computed(plan.base.step, sample_count(ranges), self.device.compute_s)
             self.job.kernel.at(launched.ready[-1], self.handler, took)
         if task.attest and not launched.reused:
-            attest(self, ranges, launched.ready[-1], tried=False)
+            shard_effects.attest(self, ranges, launched.ready[-1], tried=False)
         last = len(launched.ready) - 1
         at = self.job.kernel.at if self.leads else self.lane.at  # a leader's events reach the hub
         for bucket, ready in enumerate(launched.ready):
@@ -410,13 +396,12 @@ class Process(ProcessState):
 
     def _note_computed(self, plan: Plan, samples: Samples, reused: bool, now: float) -> None:
         """Log that the device has begun to compute, or has reused earlier gradients."""
-        device, member = self.device, self.member
-        head = [now, member.replica, member.incarnation, self.address[1], plan.round]
+        device = self.device
         if reused:
-            self.job.log(["reused", *head, samples.ranges, device.grads_for_log()])
+            self.job.log(self.entry("reused", now, plan.round, samples.ranges, device.grads_for_log()))
         else:
-            read = [samples.ranges, samples.corpus.digest]
-            self.job.log(["computed", *head, device.lineage, device.digest(), *read, device.grads_for_log()])
+            inputs = [device.lineage, device.digest(), samples.ranges, samples.corpus.digest]
+            self.job.log(self.entry("computed", now, plan.round, *inputs, device.grads_for_log()))
         self.computing = plan.round
 
     def _miscomputed(self, reason: str, now: float) -> None:
@@ -430,22 +415,16 @@ class Process(ProcessState):
         shape = self._shape(task)
         tapped = bool(task.learners)
         exchange = self.device.exchange(plan.round, shape, task.index, tapped=tapped, zeros=zeros)
-        assert task.left is not None and task.right is not None
+        assert task.right is not None
         self.job.alike.opened(self.address[1], task, plan.round, shape, exchange)
         self.lane.voting = self.job.config.scalars == 0  # without scalars, no Measure announces the vote
         self.job.network.share_uplink(self.address, task.right.replica, plan.ring())
-        link = self._link_to(task.right.replica)
-        slow = link.hears is None or self.job.completions or self.faults is not None
-        self.rings[plan.round] = RingBuffers(exchange, shape, task.index, task.left.replica, link, slow)
-
-    def _link_to(self, replica: Replica) -> RingLink:
-        """The link to the rank of equal position in ``replica``."""
-        job, network, to = self.job, self.job.network, (replica, self.address[1])
-        process = job.processes.get(to)
-        hears = None if process is None else process.chunk_handler
-        latency, byte = (0.0, 0.0) if process is None else network.link(self.address, to)
-        own = self.incarnation, self.lane.at, job.reduce_s, network
-        return RingLink(*own, to, hears, *network.nic(self.address), latency, byte)
+        job, right = self.job, self.job.processes.get((task.right.replica, self.address[1]))
+        hears = None if right is None else right.chunk_handler
+        slow = right is None or job.completions or self.faults is not None
+        self.rings[plan.round] = RingBuffers(
+            exchange, shape, task, self.member, self.lane, job.network, job.reduce_s, hears, slow
+        )
 
     def _shape(self, task: Task) -> Geometry:
         ftar = self.job.config.ftar
@@ -465,7 +444,7 @@ class Process(ProcessState):
 
     def measure(self, effect: f.Measure, now: float) -> None:
         if self.leads:
-            self.job.the_hub.reduced(self, effect.round, now)
+            self.job.the_hub.enters(self, Phase.VOTE, effect.round, now)
         if self._step_s is not None:
             self._step_s = max(self._step_s, now - self._began_at)  # with the all-reduce
         self.lane.votes(now)
@@ -474,18 +453,17 @@ class Process(ProcessState):
     def apply(self, effect: f.Apply, now: float) -> None:
         """Run the optimizer step. It is logged when the device has completed it."""
         if self.leads:
-            self.job.the_hub.applying(self, effect.plan.round, now)
+            self.job.the_hub.enters(self, Phase.APPLY, effect.plan.round, now)
         if kernel_fails(self, now):
             return
-        plan, device, member = effect.plan, self.device, self.member
-        contributing = member in plan.contributors
+        plan, device = effect.plan, self.device
+        contributing = self.member in plan.contributors
         base = [device.lineage, device.digest()]
         reduced = device.reduced_for_log(plan.round)
         done = device.apply(plan.round, plan.lineage_after, plan.divisor, plan.lr_factor, effect.scalars, now)
-        head = ["applied", now, member.replica, member.incarnation, self.address[1], plan.round, contributing]
         after = [device.step, device.lineage, device.digest()]
         numbers = [list(effect.scalars), plan.divisor, plan.lr_factor]
-        self.pending = [*head, *base, reduced, *numbers, *after]
+        self.pending = self.entry("applied", now, plan.round, contributing, *base, reduced, *numbers, *after)
         if not effect.keep:
             self.rings.pop(plan.round, None)
         step_s, self._step_s = self._step_s, None
@@ -503,8 +481,7 @@ class Process(ProcessState):
         round = effect.round
         if self.device.has(round):
             self.device.drop(round)
-            member = self.member
-            self.job.log(["dropped", now, member.replica, member.incarnation, self.address[1], round])
+            self.job.log(self.entry("dropped", now, round))
         self.rings.pop(round, None)
 
     # -- states ----------------------------------------------------------------------------------
@@ -515,9 +492,6 @@ class Process(ProcessState):
         except OutOfMemory as error:
             self.die_of(f"{error}", now)
 
-    def release(self, effect: f.Release, now: float) -> None:
-        self.device.release(effect.lineage)
-
     def stage(self, effect: f.Stage, now: float) -> None:
         self.source = "donors"
         try:
@@ -525,20 +499,16 @@ class Process(ProcessState):
         except OutOfMemory as error:
             self.die_of(f"{error}", now)
 
-    def unstage(self, effect: f.Unstage, now: float) -> None:
-        self.device.unstage(effect.lineage)
-
     def warm_up(self, effect: f.WarmUp, now: float) -> None:
-        device, member = self.device, self.member
-        state = [device.step, device.lineage, device.digest()]
-        self.job.log(["initial", now, member.replica, member.incarnation, self.address[1], *state])
+        self.job.log(self.entry("initial", now, self.device.step, self.device.lineage, self.device.digest()))
         self.warm_at = now + self.job.hosts.warm_up[self.address[0]]
         self.job.kernel.at(self.warm_at, self.handler, e.Warm())
 
     # -- time, store, end ------------------------------------------------------------------------
 
     def set_timer(self, effect: f.SetTimer, now: float) -> None:
-        after = effect.after if self.faults is None else self.faults.lasts(effect.after)
+        clock = None if self.faults is None else self.faults.clock
+        after = effect.after if clock is None else effect.after / clock.rate
         handler = self.on_clock if effect.name == "chunk" else self.handler
         self.job.kernel.at(now + after, handler, e.TimerFired(effect.name, effect.tag))
 
@@ -549,7 +519,7 @@ class Process(ProcessState):
             self.handle(e.StoreAnswer(call, answer), at)
 
         assert isinstance(effect.request, s.Request)
-        self.job.the_hub.submit(self.address[0], effect.request, reply)
+        self.job.the_hub.store.submit(self.address[0], effect.request, reply)
 
     def watched(self, change: s.Change, now: float) -> None:
         self.handle(e.Watched(change), now)
@@ -559,9 +529,7 @@ class Process(ProcessState):
 
     def finish(self, effect: f.Finish, now: float) -> None:
         """Log the job's end at this rank. The leader exits, and the launcher then ends the other ranks."""
-        member = self.member
-        who = [member.replica, member.incarnation, self.address[1]]
-        self.job.log(["over", now, *who, effect.step, effect.lineage])
+        self.job.log(self.entry("over", now, effect.step, effect.lineage))
         if self.address[1] == 0:
             self.job.hosts.left(self, "it has trained to the end", False, now)
 
@@ -570,7 +538,7 @@ class Process(ProcessState):
 
     def die_of(self, reason: str, now: float) -> None:
         """The device or the host failed: report a fatal error to the protocol, which ends the process."""
-        self.job.log_crash(self, reason, now)
+        self.log_crash(reason, now)
         self.handle(e.LocalError(ErrorReport(ErrorClass.LOCAL_FATAL, reason)), now)
 
 
@@ -588,7 +556,7 @@ CARRY_OUT: Final[dict[type[f.Effect], Callable[[Process, Any, float], None]]] = 
     f.StoreTap: Process.store_tap,
     f.SendRange: Process.send_range,
     f.Reconnect: broken_links.reconnect,
-    f.Connect: Process.connect,
+    f.Connect: lambda process, effect, now: None,  # the time for it is part of the warm-up
     f.Launch: Process.launch,
     f.Hold: Process.hold,
     f.Measure: Process.measure,
@@ -596,20 +564,20 @@ CARRY_OUT: Final[dict[type[f.Effect], Callable[[Process, Any, float], None]]] = 
     f.Abort: Process.abort,
     f.Drop: Process.drop,
     f.Freeze: Process.freeze,
-    f.Release: Process.release,
+    f.Release: lambda process, effect, now: process.device.release(effect.lineage),
     f.Stage: Process.stage,
-    f.Unstage: Process.unstage,
-    f.Restore: restore,
-    f.InstallStaged: install,
+    f.Unstage: lambda process, effect, now: process.device.unstage(effect.lineage),
+    f.Restore: shard_effects.restore,
+    f.InstallStaged: shard_effects.install,
     f.WarmUp: Process.warm_up,
-    f.SaveShard: save_shard,
-    f.SealCheckpoint: seal_checkpoint,
-    f.FindCheckpoints: find_checkpoints,
-    f.Checksum: sum_up,
-    f.Recompute: recompute,
-    f.Try: prove,
-    f.KeepSums: keep_sums,
-    f.FreeSums: free_sums,
+    f.SaveShard: shard_effects.save_shard,
+    f.SealCheckpoint: shard_effects.seal_checkpoint,
+    f.FindCheckpoints: shard_effects.find_checkpoints,
+    f.Checksum: shard_effects.sum_up,
+    f.Recompute: shard_effects.recompute,
+    f.Try: shard_effects.prove,
+    f.KeepSums: lambda process, effect, now: process.device.keep_sums(effect.round),
+    f.FreeSums: lambda process, effect, now: process.device.free_sums(effect.round),
     f.SetTimer: Process.set_timer,
     f.StoreCall: Process.store_call,
     f.Exit: Process.exit,

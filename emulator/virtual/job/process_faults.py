@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from faultinject.recognise import SPOILT
-from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address
@@ -63,21 +62,6 @@ def kernel_fails(process: ProcessState, now: float) -> bool:
     if faults is None or not faults.doom:
         return False
     process.die_of(faults.doom, now)
-    return True
-
-
-def samples_at(process: ProcessState, reuse: bool, now: float) -> float:
-    """Return the time at which the data loader delivers the samples of a step that begins at ``now``. A step
-    that reuses its gradients does not wait for the loader."""
-    return now if process.faults is None or reuse else process.faults.waits_for_samples(now)
-
-
-def save_fails(process: ProcessState, effect: f.SaveShard, now: float) -> bool:
-    """If a fault has filled the disk, tell the protocol that the shard was not saved, and return True."""
-    if process.faults is None or now >= process.faults.full_until:
-        return False
-    failed = e.Saved(effect.name, False, "no space is left on the disk")
-    process.job.kernel.at(now, process.handler, failed)
     return True
 
 

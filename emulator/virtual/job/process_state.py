@@ -6,28 +6,28 @@
 
 import abc
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+from faultinject import AnyFault, Phase
 from ftruntime.log.eventlog import Entry
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import messages as m
-from ftruntime.protocol import store as s
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.geometry import Geometry
-from ftruntime.protocol.ids import Address, Incarnation, MemberId, Position, Replica, Round, Step
+from ftruntime.protocol.ids import Address, Incarnation, MemberId, Position, Replica, Round
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.rank import Rank
 from ftruntime.protocol.task import Task
 
-from ..cluster.consensus_store import Reply
+from ..cluster.consensus_store import EmulatedStore
 from ..cluster.network import Network
 from ..devices.checkpoint_storage import Storage
 from ..devices.corpus import Samples
 from ..devices.fingerprint import FingerprintDevice
 from ..engine.kernel import Handler, Kernel, Lane
-from .commands import Life
+from .commands import Command, Life, Report
 from .fault_state import ProcessFaults
 from .ftar_model import FtarModel
 from .ring_buffers import RingBuffers
@@ -94,15 +94,14 @@ class ProcessState(abc.ABC):
     def incarnation(self) -> Incarnation:
         return self.rank.member.me.incarnation
 
-    @property
-    def at_step(self) -> Step:
-        """The step of the replica's state. Call it only on the leader's process."""
-        return self.rank.member.step
+    def entry(self, kind: str, now: float, *fields: object) -> list[Any]:
+        """Return an entry of the event log about this rank."""
+        return [kind, now, self.address[0], self.incarnation, self.address[1], *fields]
 
-    @property
-    def trains(self) -> bool:
-        """Whether the replica is training in the current round. Call it only on the leader's process."""
-        return self.rank.leader is not None and self.rank.leader.run is not None
+    def log_crash(self, cause: str, now: float) -> None:
+        """Log a crash, unless the process has not yet registered with the store."""
+        if self.incarnation:
+            self.job.log(self.entry("crash", now, cause))
 
     @abc.abstractmethod
     def handle(self, event: Any, now: float) -> None:
@@ -119,10 +118,6 @@ class ProcessState(abc.ABC):
     @abc.abstractmethod
     def on_changed(self, event: Any, now: float) -> None:
         """Log that the device has finished an optimizer step or loaded a state, and tell the protocol."""
-
-    @abc.abstractmethod
-    def watched(self, change: s.Change, now: float) -> None:
-        """Tell the protocol of a change in the store."""
 
     @abc.abstractmethod
     def die_of(self, reason: str, now: float) -> None:
@@ -147,13 +142,13 @@ class HostsOfProcess(Protocol):
 class HubOfLeaders(Protocol):
     """Receives leaders' phase reports and store requests."""
 
-    def watch(self, leader: ProcessState) -> None: ...
-    def submit(self, replica: Replica, request: s.Request, reply: Reply) -> None: ...
+    store: EmulatedStore
+
     def noted(self, leader: ProcessState, note: f.Note, now: float) -> None: ...
-    def computing(self, leader: ProcessState, round: Round, ready: float, now: float) -> None: ...
-    def reducing(self, leader: ProcessState, round: Round, now: float) -> None: ...
-    def reduced(self, leader: ProcessState, round: Round, now: float) -> None: ...
-    def applying(self, leader: ProcessState, round: Round, now: float) -> None: ...
+
+    def computing(self, leader: ProcessState, ready: float, now: float) -> None: ...
+
+    def enters(self, leader: ProcessState, phase: Phase, round: Round, now: float) -> None: ...
 
 
 class LanesInStep(Protocol):
@@ -169,24 +164,48 @@ class LanesInStep(Protocol):
     ) -> None: ...
 
 
-class FoldedReplica(Protocol):
-    """Routes a replica's messages when only one representative of each group of identical ranks is run."""
+class FoldsOfJob(Protocol):
+    """The interface of ``Folds``, which runs one representative for each group of identical positions."""
+
+    def seat(self, process: ProcessState) -> None: ...
+    def happens(self, fault: AnyFault) -> None: ...
+    def committed(self, round: Round) -> None: ...
+    def deliver(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None: ...
 
     def tell(self, process: ProcessState, to: Address, message: m.Message, now: float) -> None: ...
 
 
-class OtherWorkers(Protocol):
-    """The link to the other processes of an emulation, which may run ranks of the same replica."""
+class Crossing(Protocol):
+    """The link to the other processes of an emulation.
+
+    positions:   the positions whose ranks this process runs
+    is_hub:      whether this process runs the job's store and launchers
+    over:        the virtual time at which the run is over, as far as it is known
+    interrupted: whether the run is to end when the processes next synchronize
+    """
+
+    is_hub: bool
+    over: float
+    interrupted: bool
+
+    @property
+    def positions(self) -> Sequence[Position]: ...
+    def begin(self, job: Any) -> None: ...
+    def next(self, stop: float) -> tuple[float, ...] | None: ...
+    def command(self, command: Command, now: float) -> None: ...
+    def report(self, report: Report, now: float) -> None: ...
 
     def tell(
         self, process: ProcessState, to: Address, message: m.Message, arrival: float, ordered: bool
     ) -> None: ...
 
 
-class PointsOfProcess(Protocol):
-    """The interface for injecting the faults that are due when a process reaches a named injection point."""
+class PointsOfJob(Protocol):
+    """The interface of ``Points``, which injects faults when processes reach named injection points."""
 
-    def strike(self, process: Any, name: str, now: float) -> None: ...
+    def watch(self, process: ProcessState) -> None: ...
+
+    def strike(self, process: ProcessState, name: str, now: float) -> None: ...
 
 
 class JobOfProcess(Protocol):
@@ -205,6 +224,7 @@ class JobOfProcess(Protocol):
     storage_s: float
     host_bps: float
     reduce_s: float
+    resources_every: int
 
     @property
     def read(self) -> Callable[[tuple[SampleRange, ...]], Samples]: ...
@@ -217,13 +237,8 @@ class JobOfProcess(Protocol):
     @property
     def alike(self) -> LanesInStep: ...
     @property
-    def folds(self) -> FoldedReplica | None: ...
+    def folds(self) -> FoldsOfJob | None: ...
     @property
-    def crossing(self) -> OtherWorkers | None: ...
+    def crossing(self) -> Crossing | None: ...
     @property
-    def points(self) -> PointsOfProcess | None: ...
-
-    def reach(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None: ...
-    def stored_state(self, name: str, position: Position, device: FingerprintDevice) -> tuple[Any, str]: ...
-    def log_crash(self, process: ProcessState, cause: str, now: float) -> None: ...
-    def changed(self, process: ProcessState, now: float) -> None: ...
+    def points(self) -> PointsOfJob | None: ...

@@ -1,10 +1,8 @@
 """Resends, in order, the messages lost on a faulty link within a replica, until the connection is reset."""
 
 import math
-from collections import deque
 
 from ftruntime.protocol import events as e
-from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address
 
 from ..cluster.network import CONTROL_BYTES
@@ -13,15 +11,7 @@ from .process_state import ProcessState
 SENT_AGAIN_S = 0.2  # as operating systems do
 
 
-def send_again(process: ProcessState, to: Address, now: float) -> deque[m.Message]:
-    """Return a queue whose messages are sent to ``to``, with retries while the link fails."""
-    waiting: deque[m.Message] = deque()
-    process.unsent[to] = waiting
-    process.job.kernel.at(now, _Resending(process, to, now).again, None)
-    return waiting
-
-
-class _Resending:
+class Resending:
     """Retries the unsent messages to one rank of this replica. ``_since`` is the time of the last delivery,
     or of the start of the retries."""
 
@@ -37,7 +27,12 @@ class _Resending:
             arrival = job.network.arrival(process.address, to, CONTROL_BYTES, now)
             if arrival == math.inf:
                 break
-            job.reach(process, to, waiting.popleft(), arrival)
+            if job.folds is not None:
+                job.folds.deliver(process, to, waiting.popleft(), arrival)
+            else:
+                process.sent += 1
+                mate = process.mates.get(to[1])
+                process.tell_mate(to, None if mate is None else mate.handler, waiting.popleft(), arrival)
             self._since = now
         if waiting and process.alive and now - self._since < job.reset_after_s:
             job.kernel.at(now + SENT_AGAIN_S, self.again, None)

@@ -2,13 +2,14 @@
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 
 from ftruntime.protocol.geometry import Geometry
-from ftruntime.protocol.ids import Address, Incarnation, Replica
+from ftruntime.protocol.ids import MemberId
+from ftruntime.protocol.task import Task
 
 from ..cluster.network import Network
-from ..engine.kernel import Handler
+from ..engine.kernel import Handler, Lane
 
 
 @lru_cache(maxsize=256)
@@ -22,37 +23,19 @@ def transfer_sizes(shape: Geometry, index: int) -> tuple[int, ...]:
     return tuple(sizes)
 
 
-class RingLink(NamedTuple):
-    """Holds what a rank needs to send chunks to the next rank of its ring.
-
-    incarnation:   the sender's incarnation
-    at:            schedules an event in the lane of this ring
-    reduce_s:      the seconds that the sender's device needs to reduce a byte
-    target, hears: the next rank and its chunk handler; the handler is None if that rank is not run here
-    nic, free:     the index of the sender's NIC, and the time until which each NIC is busy
-    latency_s, byte_s: the link's latency and its seconds per byte, both without network faults
-    """
-
-    incarnation: Incarnation
-    at: Callable[[float, Handler, object], None]
-    reduce_s: float
-    network: Network
-    target: Address
-    hears: Handler | None
-    nic: int
-    free: list[float]
-    latency_s: float
-    byte_s: float
-
-
 class RingBuffers:
-    """Holds one rank's slots for a round, and a copy of the fields of its ``RingLink``.
+    """Holds one rank's slots for a round, and what it needs to send chunks to the next rank of its ring.
 
     take:           the device's method that adds to a received chunk
     produce:        the device's method that creates a chunk from the local gradient
     incoming:       receive slots: a chunk that comes before its slot is free overwrites what is there
     slots:          what each send slot holds, for a chunk that is sent again
     slow:           whether chunks take the slow path, ``Process._deliver_chunk``
+    at:             schedules an event in the lane of this ring
+    reduce_s:       the seconds that the sender's device needs to reduce a byte
+    target, right:  the next rank and its chunk handler; the handler is None if that rank is not run here
+    nic, free:      the index of the sender's NIC, and the time until which each NIC is busy
+    latency_s, byte_s: the link's latency and its seconds per byte, both without network faults
     """
 
     __slots__ = (
@@ -61,15 +44,26 @@ class RingBuffers:
     )  # fmt: skip
 
     def __init__(
-        self, exchange: Any, shape: Geometry, index: int, left: Replica, link: RingLink, slow: bool
+        self,
+        exchange: Any,
+        shape: Geometry,
+        task: Task,
+        me: MemberId,
+        lane: Lane,
+        network: Network,
+        reduce_s: float,
+        right: Handler | None,
+        slow: bool,
     ) -> None:
+        assert task.left is not None and task.right is not None
         self.take, self.produce = exchange.take, exchange.produce
         self.incoming: list[Any] = [None] * shape.slots
         self.slots: list[Any] = [None] * shape.slots
-        self.sizes = transfer_sizes(shape, index)
-        self.left, self.slow = left, slow
-        self.incarnation, self.at, self.reduce_s = link.incarnation, link.at, link.reduce_s
-        self.network, self.target = link.network, link.target
-        self.right: Any = link.hears
-        self.nic, self.free = link.nic, link.free
-        self.latency_s, self.byte_s = link.latency_s, link.byte_s
+        self.sizes = transfer_sizes(shape, task.index)
+        self.left, self.slow = task.left.replica, slow
+        self.incarnation, self.reduce_s, self.network = me.incarnation, reduce_s, network
+        self.at: Callable[[float, Handler, object], None] = lane.at
+        source, self.target = (me.replica, lane.number), (task.right.replica, lane.number)
+        self.right: Any = right
+        self.nic, self.free = network.nic(source)
+        self.latency_s, self.byte_s = (0.0, 0.0) if right is None else network.link(source, self.target)

@@ -5,7 +5,6 @@ from ftruntime.protocol import events as e
 from ftruntime.protocol.proof import Result, packed_sketch
 from ftruntime.seams import Ranges
 
-from .process_faults import save_fails
 from .process_state import ProcessState
 
 MEMORY_BPS = 2e12  # bytes a second that a device reads of its own memory, beside what it computes
@@ -13,7 +12,10 @@ MEMORY_BPS = 2e12  # bytes a second that a device reads of its own memory, besid
 
 def restore(process: ProcessState, effect: f.Restore, now: float) -> None:
     """Load a shard from storage, ready to be installed. A missing or damaged shard fails at once."""
-    state, wrong = process.job.stored_state(effect.name, process.address[1], process.device)
+    if effect.name == "initial":
+        state, wrong = process.device.initial_state(), ""
+    else:
+        state, wrong = process.job.storage.read(effect.name, process.address[1], process.device)
     if wrong:
         failed = e.Restored(effect.lineage, False, f"checkpoint {effect.name} {wrong}")
         process.job.kernel.at(now, process.handler, failed)
@@ -26,9 +28,8 @@ def restore(process: ProcessState, effect: f.Restore, now: float) -> None:
 def install(process: ProcessState, effect: f.InstallStaged, now: float) -> None:
     """Replace the rank's state by the fetched or restored one. This is logged when the device finishes."""
     done = process.device.install(effect.step, effect.lineage, now)
-    member, digest = process.member, process.device.digest()
-    who = [member.replica, member.incarnation, process.address[1]]
-    process.pending = ["installed", now, *who, effect.step, effect.lineage, digest, process.source]
+    digest = process.device.digest()
+    process.pending = process.entry("installed", now, effect.step, effect.lineage, digest, process.source)
     process.job.kernel.at(done, process.on_changed, e.Applied(-1))
 
 
@@ -68,31 +69,23 @@ def attest(process: ProcessState, ranges: Ranges, done: float, tried: bool) -> N
         process.job.kernel.at(done, process.handler, e.Sketched(result, tried))
 
 
-def keep_sums(process: ProcessState, effect: f.KeepSums, now: float) -> None:
-    process.device.keep_sums(effect.round)
-
-
-def free_sums(process: ProcessState, effect: f.FreeSums, now: float) -> None:
-    process.device.free_sums(effect.round)
-
-
 def save_shard(process: ProcessState, effect: f.SaveShard, now: float) -> None:
     """Write this rank's checkpoint shard, and report it as saved after the storage latency."""
-    if save_fails(process, effect, now):
+    if process.faults is not None and now < process.faults.full_until:
+        failed = e.Saved(effect.name, False, "no space is left on the disk")
+        process.job.kernel.at(now, process.handler, failed)
         return
-    device, member = process.device, process.member
+    device = process.device
     process.job.storage.save(effect.name, process.address[1], device)
-    shard = [effect.name, device.step, device.lineage, device.digest()]
-    process.job.log(["shard", now, member.replica, member.incarnation, process.address[1], *shard])
+    process.job.log(process.entry("shard", now, effect.name, device.step, device.lineage, device.digest()))
     process.job.kernel.at(now + process.job.storage_s, process.handler, e.Saved(effect.name, True))
 
 
 def seal_checkpoint(process: ProcessState, effect: f.SealCheckpoint, now: float) -> None:
-    checkpoint, member = effect.written.checkpoint, process.member
+    checkpoint = effect.written.checkpoint
     if checkpoint.name in process.job.storage:  # or newer ones have overtaken it, and it is deleted
         process.job.storage.seals[checkpoint.name] = effect.written
-        who = [member.replica, member.incarnation, process.address[1]]
-        process.job.log(["sealed", now, *who, checkpoint.name, checkpoint.step, checkpoint.lineage])
+        process.job.log(process.entry("sealed", now, checkpoint.name, checkpoint.step, checkpoint.lineage))
 
 
 def find_checkpoints(process: ProcessState, effect: f.FindCheckpoints, now: float) -> None:

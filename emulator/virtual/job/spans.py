@@ -31,6 +31,11 @@ class Spans:
         self.end(replica, last, now)
         self.begin(replica, name, now, **args)
 
+    def restart(self, replica: Replica, now: float) -> None:
+        """Note that the replica's processes have ended or are being ended."""
+        self.end_all(replica, now)
+        self.begin(replica, "restart", now)
+
     def end_all(self, replica: Replica, now: float) -> None:
         """End all open spans of ``replica``."""
         for key in [k for k in self._open if k[0] == replica]:

@@ -16,7 +16,6 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol.ids import Address, Position, Round
 
 from ..job.interface import EmulatedJob
-from ..job.process import Process
 from ..job.process_state import ProcessState
 from .position_classes import Seating, classes, combined, link_colours
 from .refold import position_key, quiet, reseat
@@ -84,7 +83,7 @@ class Folds:
 
     # -- messages in a replica -----------------------------------------------------------------------
 
-    def seat(self, process: Process) -> None:
+    def seat(self, process: ProcessState) -> None:
         """Make ``process`` the representative of all positions that behave like its own."""
         position = process.address[1]
         process.weight = self.seating.counts[position]
@@ -137,7 +136,7 @@ class Folds:
         """If new representatives are due, schedule an attempt to choose them during the optimizer step of
         ``round``."""
         if self._due(round):
-            self._job.kernel.at(self._job.now + LOOK_AFTER_S, self._look, round)
+            self._job.kernel.at(self._job.kernel.now + LOOK_AFTER_S, self._look, round)
 
     def _due(self, round: Round) -> bool:
         if self._repeated is not None:

@@ -81,8 +81,9 @@ def reseat(job: EmulatedJob, old: Seating, new: Seating) -> list[list[Any]]:
     fresh = [position for position in new.positions if position not in old.counts]
     gone = [position for position in old.positions if position not in new.counts]
     _share_out(job, old, fresh)
-    states = [_seat(job, replica, old, fresh) for replica in job.running_replicas()]
-    for replica in job.running_replicas():
+    running = [replica for replica in range(job.config.replicas) if (replica, 0) in job.processes]
+    states = [_seat(job, replica, old, fresh) for replica in running]
+    for replica in running:
         mates = job.hosts.teams[job.processes[replica, 0].life]
         for position in gone:
             del mates[position]

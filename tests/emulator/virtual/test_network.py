@@ -104,7 +104,7 @@ def test_a_one_way_partition_holds_messages_until_it_heals():
 def test_a_long_partition_resets_the_connection_once():
     network = _network()
     link = ((0, 0), (1, 0))
-    network.add(LinkFault(LinkFaultKind.DOWN, 0.0, 100.0, target=Group(buildings=frozenset({1}))))
+    network.add(LinkFault(LinkFaultKind.DOWN, 0.0, 100.0, target=Group(frozenset({1}))))
     assert network.arrival(*link, 1, 5.0) == math.inf
     assert network.failure(*link) == LinkFailure(5.0 + SMALL.reset_after_s, True)
     assert network.arrival(*link, 1, 6.0) == math.inf
@@ -160,7 +160,7 @@ def test_the_network_returns_to_its_fast_path_when_its_faults_have_ended():
 def test_only_the_positions_that_a_fault_targets_are_affected():
     network = _network()
     assert network.touched_positions() == frozenset()
-    network.add(LinkFault(LinkFaultKind.LOSSY, 1.0, 2.0, Group(frozenset({0}), frozenset(), frozenset({1}))))
+    network.add(LinkFault(LinkFaultKind.LOSSY, 1.0, 2.0, Group(frozenset({0}), frozenset({1}))))
     assert network.touched_positions() == {1}
     assert network.touched((0, 1), 1.5)
     assert not network.touched((0, 0), 1.5) and not network.touched((1, 1), 1.5)

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from emulator.fuzz import tally
 from emulator.fuzz.run import Verdict
 from emulator.virtual.emulation import Emulation
-from emulator.virtual.job import launcher, shrinking_launcher
+from emulator.virtual.job import launcher
 from faultinject import KINDS, POINTS, Schedule, recognise
 from faultinject.vocabulary import Crash, Hang, LinkFlap, Pause, StoreEmpty
 from fthsdp.cli import main
@@ -37,7 +37,7 @@ def test_every_fault_point_has_a_one_line_description():
 
 def test_every_fault_point_is_recognised_by_the_emulator():
     """By the strings of the source: a name that nothing gives would never be reached."""
-    sources = [recognise.__file__, launcher.__file__, shrinking_launcher.__file__]
+    sources = [recognise.__file__, launcher.__file__]
     text = "".join(Path(path).read_text(encoding="utf-8") for path in sources)
     names = [name for name in POINTS if f'"{name}"' not in text and not name.startswith("timer.")]
     assert names == []

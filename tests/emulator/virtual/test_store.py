@@ -258,7 +258,7 @@ def test_a_rollback_is_logged_with_the_records_that_it_was_based_on():
 def test_a_request_whose_answer_is_lost_is_still_executed():
     world = World()
     head = world.start()
-    world.store.lose_answers(1, lambda request: isinstance(request, Cas))
+    world.store.lose_answers(1)
     assert world.now_ask(1, Cas(*head.order, _next(head))) is None
     assert world.now_ask(1, Read(True)).head.version == head.version + 1
     assert world.now_ask(1, Cas(*head.order, _next(head))) == CasDone(False, world.store.head)
@@ -279,9 +279,9 @@ def test_an_unavailable_store_neither_executes_nor_answers_requests():
 
 def test_a_slow_store_answers_late_and_keeps_the_order():
     world = World()
-    world.store.slow_down(10.0)
+    world.store.slowdowns.append(10.0)
     world.ask(0, Read(True), 1.0)
-    world.at(1.5, lambda: world.store.slow_down(1.0))
+    world.at(1.5, world.store.slowdowns.clear)
     world.ask(0, Renew(A1, 1.0), 2.0)
     world.kernel.run()
     assert [(now, type(a)) for now, _, a in world.said] == [(6.5, View), (6.5, Renewed)]
