@@ -42,7 +42,9 @@ def emulated(job: PlannedJob, policy: Policy, spares: int, hours: float) -> tupl
     settings = replace(settings, max_virtual_hours=hours)
     faults = (tuple(moved(f, RANKS) for f in each) for each in failures(job, policy, 3600 * hours))
     with tempfile.TemporaryDirectory() as scratch:
-        outcome = run(settings, faults, RunDir.create(Path(scratch) / "run", settings), Progress())
+        outcome = run(
+            settings, faults, RunDir.create(Path(scratch) / "run", settings), Progress(0, quiet=True)
+        )
     if outcome.interrupted:
         raise KeyboardInterrupt
     if outcome.offending or outcome.error:

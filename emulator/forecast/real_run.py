@@ -1,14 +1,13 @@
 """Measures the step time, the restarts and the failures of a real job, from the logs in its folder."""
 
 from collections.abc import Sequence
-from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import msgspec
 
-from emulator.virtual.results.lost_time import Timeline
+from emulator.virtual.results.lost_time import Timeline, undisturbed
 from faultinject.checker import CorruptLog, Entry
 from faultinject.journals.merge import merge
 from faultinject.journals.run_log import framed, meta_of, read_config, read_logs
@@ -53,11 +52,7 @@ def measure_log(entries: Sequence[Entry]) -> MeasuredRun:
         timeline.observe(entry)
         outages.observe(entry)
     gaps = timeline.gaps
-    steps = [
-        gap.seconds
-        for before, gap in pairwise(gaps)
-        if gap.quiet and gap.contributors == before.contributors and gap.stretch == 1
-    ]
+    steps = undisturbed(gaps)
     step_seconds = fmean(steps) if steps else 0.0
     # A replica that is ready waits half a step for the next plan. The emulator adds that by itself.
     restarts = [max(seconds / 2, seconds - step_seconds / 2) for seconds in outages.seconds]

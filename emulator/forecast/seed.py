@@ -13,12 +13,11 @@ from emulator.virtual.config.settings import RunSettings
 from emulator.virtual.emulation import Emulation
 from emulator.virtual.results.lost_time import Stalls, Timeline
 from emulator.virtual.results.run_folder import EVENTS, RunDir
-from emulator.virtual.runs.progress import Progress, Running
-from emulator.virtual.runs.run import RunError, run
+from emulator.virtual.runs.progress import Progress
+from emulator.virtual.runs.run import run
 from faultinject.checker import LogReader
 from faultinject.spares import Interruption
 from ftruntime.observe.stalls import PHASES
-from ftruntime.protocol.errors import ConfigError
 
 from ._failure_kinds import CALM_STEPS, LATE, StruckJob, kinds_drawn
 from ._skips import Skips, recovery_seconds
@@ -80,9 +79,10 @@ class ProgressFile(Progress):
     """
 
     def __init__(self, path: Path | None) -> None:
+        super().__init__(0, quiet=True)
         self._path = path
 
-    def update(self, run: Running) -> None:
+    def update(self, run: Emulation) -> None:
         if self._path is not None:
             if not self._path.with_name(GO_ON).exists():
                 raise KeyboardInterrupt
@@ -177,10 +177,7 @@ class _Run:
     ) -> None:
         whole = settings_of(job, seed)
         settings = replace(whole, steps=steps, max_virtual_hours=whole.stop_seconds / 3600)
-        try:
-            outcome = run(settings, faults, RunDir.create(path, settings), progress)
-        except RunError as error:
-            raise ConfigError(str(error)) from None
+        outcome = run(settings, faults, RunDir.create(path, settings), progress)
         if outcome.interrupted:
             raise KeyboardInterrupt
         self._job, self._seed, self._summary = job, seed, outcome.summary

@@ -1,14 +1,12 @@
 """Terminal output of a validation: a progress bar, then a short answer."""
 
-import sys
-import time
 from collections.abc import Iterable
 from datetime import date
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import TYPE_CHECKING, TextIO
 
 from emulator.forecast.records.rows import printable
 from emulator.virtual.results.summary import clock
+from emulator.virtual.runs.progress import Display
 from faultinject.verdict_tables import titled_table
 
 from .answer import Answer
@@ -21,7 +19,6 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-LINE_SECONDS = 5.0  # wall time between the lines where there is no terminal
 LONG_SECONDS = 1800.0  # With more wall time left than this, the user is told how to shorten it.
 PACE_SECONDS = 20.0  # The pace is not judged earlier, because the first steps include the start.
 SHORTEN = (
@@ -31,67 +28,32 @@ SHORTEN = (
 NO_GPU = "No GPU has run fthsdp yet."
 
 
-class ProgressBar:
-    """A context manager that shows progress on standard error: a bar on a terminal, else occasional lines.
-
-    total: the number of steps that all runs together will commit
-    """
+class ProgressBar(Display):
+    """Shows how many of the ``total`` steps of all runs are committed."""
 
     def __init__(self, total: int, quiet: bool = False, stream: TextIO | None = None) -> None:
-        self._total, self._quiet = total, quiet
-        self._stream = sys.stderr if stream is None else stream
-        self._began = self._last = time.monotonic()
+        from rich.progress import Progress
+
+        super().__init__(quiet, stream)
+        self._total = total
         self._first: int | None = None  # steps that were done before
-        self._bar: Any = None
-        self._advised = quiet
-
-    def __enter__(self) -> ProgressBar:
-        if not self._quiet and self._stream.isatty():
-            from rich.console import Console
-            from rich.progress import Progress
-
-            self._bar = Progress(console=Console(file=self._stream), transient=True)
-            self._bar.add_task("steps emulated", total=self._total)
-            self._bar.start()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._bar is not None:
-            self._bar.stop()
+        self._advised = False
+        self._bar = Progress()
+        self._task = self._bar.add_task("steps emulated", total=total)
 
     def update(self, steps: int) -> None:
-        """Show that ``steps`` steps are done."""
+        """Show that ``steps`` steps are done. If the rest will take long, say once how to shorten it."""
         if self._first is None:
             self._first = steps
-        now = time.monotonic()
-        self._advise(steps, now - self._began)
-        if self._bar is not None:
-            self._bar.update(0, completed=steps)
-        elif not self._quiet and now - self._last >= LINE_SECONDS:
-            self._last = now
-            self._stream.write(self._line(steps, now - self._began) + "\n")
-            self._stream.flush()
-
-    def _advise(self, steps: int, wall: float) -> None:
-        """Print once how to get an answer sooner, if the remaining runs will take long."""
-        if self._advised or wall < PACE_SECONDS or self._seconds_left(steps, wall) < LONG_SECONDS:
-            return
-        self._advised = True
-        if self._bar is not None:
-            self._bar.console.print(SHORTEN, highlight=False)
-        else:
-            print(SHORTEN, file=self._stream, flush=True)
-
-    def _seconds_left(self, steps: int, wall: float) -> float:
-        """Return the wall time that the remaining steps need, or 0 if the pace is not known yet."""
-        new = steps - (self._first or 0)
-        return wall / new * (self._total - steps) if new else 0.0
-
-    def _line(self, steps: int, wall: float) -> str:
-        left = f" (about {clock(self._seconds_left(steps, wall))} left)" if steps != self._first else ""
-        return f"{steps:,} of {self._total:,} steps emulated{left}"
+        new = steps - self._first
+        left_s = self.wall_s / new * (self._total - steps) if new else 0.0
+        if not self._advised and self.wall_s >= PACE_SECONDS and left_s >= LONG_SECONDS:
+            self._advised = True
+            self.note(SHORTEN)
+        if self.is_due():
+            self._bar.update(self._task, completed=steps)
+            left = f" (about {clock(left_s)} left)" if new else ""
+            self.say(f"{steps:,} of {self._total:,} steps emulated{left}", self._bar)
 
 
 def show(found: Answer, console: Console) -> None:

@@ -1,10 +1,11 @@
 """Runs fuzzing cases in one or several processes, and yields their results in order of case number."""
 
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import cache
-from itertools import count
+from itertools import chain, count
 
 from emulator.virtual.pool import LOCAL, in_order
 from faultinject.fuzz import draw_case
@@ -21,24 +22,21 @@ def verdicts(
 
     A seed gives the same verdicts with any ``jobs`` and ``engine``. Raises PoolError.
     """
-    numbers = batches(schedules, None if seconds is None else time.monotonic() + seconds)
+    numbers = batches(schedules, seconds)
     if engine == LOCAL and jobs == 1:
-        return _here(seed, numbers)
-    return in_order(_batch, seed, numbers, jobs, engine)
+        with many() as ran:
+            yield from judged(seed, chain.from_iterable(numbers), ran)
+    else:
+        yield from in_order(_batch, seed, numbers, jobs, engine)
 
 
-def batches(schedules: int | None, end: float | None, size: int = BATCH) -> Iterator[range]:
+def batches(schedules: int | None, seconds: float | None, size: int = BATCH) -> Iterator[range]:
+    end = math.inf if seconds is None else time.monotonic() + seconds
     for first in count(0, size):
         beyond = first + size if schedules is None else min(first + size, schedules)
-        if first >= beyond or (end is not None and time.monotonic() >= end):
+        if first >= beyond or time.monotonic() >= end:
             return
         yield range(first, beyond)
-
-
-def _here(seed: int, batches: Iterator[range]) -> Iterator[Verdict]:
-    with many() as ran:
-        for numbers in batches:
-            yield from judged(seed, numbers, ran)
 
 
 def _batch(seed: int, numbers: range) -> list[Verdict]:

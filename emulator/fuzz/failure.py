@@ -12,13 +12,13 @@ import msgspec
 
 import faultinject
 from emulator.virtual.config.settings_file import to_json
-from faultinject.checker import Violation, narrate
+from faultinject.checker import narrate
 from faultinject.checker.readable import describe
 from faultinject.fuzz import Case, formats, shrink
 from faultinject.fuzz.shrink import TRIES
 from ftruntime.system.files import write_atomic
 
-from .run import SLOW, STUCK, Ran, Verdict, judge, run, settings_of
+from .run import SLOW, STUCK, Ran, judge, run, settings_of
 
 CASE, SCHEDULE, SETTINGS = "case.json", "schedule.json", "settings.json"
 STORY, DRAWN = "story.txt", "drawn.json"
@@ -45,28 +45,19 @@ def write_failure(folder: Path, seed: int, drawn: Case, small: Case) -> str:
     """
     folder.mkdir(parents=True, exist_ok=True)
     found = run(small)
-    command = replay_command(folder)
+    case_file, config, schedule = (shlex.quote(str(folder / name)) for name in (CASE, SETTINGS, SCHEDULE))
+    command = f"fthsdp fuzz --replay {case_file}"
     faultinject.dump(small.schedule, folder / SCHEDULE)
     write_atomic(folder / SETTINGS, to_json(settings_of(small)))
     for name, case in ((CASE, small), (DRAWN, drawn)):
         content = msgspec.json.encode({"format": formats.CASE, **msgspec.to_builtins(case)})
         write_atomic(folder / name, msgspec.json.format(content, indent=1) + b"\n")
-    traced = f"with its log and trace: {emulate_command(folder)}"
+    traced = f"with its log and trace: fthsdp emulate --config {config} --faults {schedule}"
     lines = [f"case {drawn.number} of seed {seed}", f"again: {command}", traced, "", *story(found, small)]
     if not found.verdict.labels:
         lines.append("it was wrong in the campaign, and not again: that depended on the wall clock")
     write_atomic(folder / STORY, "\n".join(lines).encode() + b"\n")
     return command
-
-
-def replay_command(folder: Path) -> str:
-    return f"fthsdp fuzz --replay {shlex.quote(str(folder / CASE))}"
-
-
-def emulate_command(folder: Path) -> str:
-    """Return the ``fthsdp emulate`` command that repeats the case in ``folder`` and keeps its log."""
-    config, schedule = (shlex.quote(str(folder / name)) for name in (SETTINGS, SCHEDULE))
-    return f"fthsdp emulate --config {config} --faults {schedule}"
 
 
 def story(found: Ran, case: Case) -> Iterator[str]:
@@ -76,25 +67,11 @@ def story(found: Ran, case: Case) -> Iterator[str]:
     yield f"{ranks}, at least {shape.min_replicas} replicas to train"
     for fault in case.faults:
         yield f"  {msgspec.json.encode(fault).decode()}"
-    yield from ("", *_wrong(found.verdict))
-    for violation in _violations(found):
-        yield ""
-        yield from narrate(found.entries, violation)
+    yield from ("", "wrong: " + (", ".join(found.verdict.labels) or "nothing"))
+    yield from (f"  {line}" for line in found.verdict.details)
+    for each in found.result.invariants.values() if found.result else ():
+        if each.violations:
+            yield from ("", *narrate(found.entries, each.violations[0]))
     if found.result is None or found.verdict.labels == (STUCK,):
-        yield from ("", "the end of the log:", *_tail(found))
-
-
-def _wrong(verdict: Verdict) -> Iterator[str]:
-    yield "wrong: " + (", ".join(verdict.labels) or "nothing")
-    yield from (f"  {line}" for line in verdict.details)
-
-
-def _violations(found: Ran) -> Iterator[Violation]:
-    """Yield the first violation of each invariant that the run violated."""
-    if found.result is not None:
-        for each in found.result.invariants.values():
-            yield from each.violations[:1]
-
-
-def _tail(found: Ran) -> list[str]:
-    return [describe(entry) for entry in found.entries if entry[0] not in UNTOLD][-TAIL:]
+        told = [entry for entry in found.entries if entry[0] not in UNTOLD]
+        yield from ("", "the end of the log:", *map(describe, told[-TAIL:]))

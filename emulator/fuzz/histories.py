@@ -1,7 +1,6 @@
 """``fthsdp fuzz --simulator``: runs a campaign of simulated histories, or replays one."""
 
 import json
-import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
@@ -16,17 +15,16 @@ from msgspec.structs import replace
 from emulator.simulator.client import Simulator
 from emulator.simulator.draw import numbered
 from emulator.simulator.history import History, Outcome
-from emulator.simulator.reduce import reduced, story, write_failure
+from emulator.simulator.reduce import reduced, write_failure
 from emulator.virtual.pool import LOCAL, in_order
-from emulator.virtual.results.summary import clock, release
-from faultinject.fuzz import formats
+from emulator.virtual.results.summary import clock
+from emulator.virtual.runs.progress import Display
 from ftruntime.system.command_line import INTERRUPTED, OK, WRONG
-from ftruntime.system.files import write_atomic
 
 from .campaign import batches
 from .failure import ALIKE, FAILURES, REPORT
 from .interrupts import heeding
-from .report import CampaignProgress
+from .report import LIVE_SECONDS, write_report
 
 _simulator: Final = cache(Simulator)  # of this process; its children end with their standard input
 
@@ -85,7 +83,7 @@ def run_campaign(
     quiet: bool,
 ) -> int:
     """Search, reduce and report, and return the exit status. Raises OSError, PoolError and SimulatorError."""
-    tally, interrupted, began = _Tally(), False, time.monotonic()
+    tally, interrupted = _Tally(), False
     commands: dict[int, str] = {}
 
     def keep(number: int, small: History, outcome: Outcome) -> None:
@@ -93,14 +91,14 @@ def run_campaign(
             out / FAILURES / f"{number:06d}", numbered(seed, number), small, outcome
         )
 
-    with CampaignProgress("", quiet) as display, closing(_simulator()) as simulator:
+    with Display(quiet) as display, closing(_simulator()) as simulator:
         try:
-            numbers = batches(schedules, None if seconds is None else began + seconds, size=1)
+            numbers = batches(schedules, seconds, size=1)
             for number, outcome in enumerate(heeding(_outcomes(seed, numbers, jobs, engine))):
                 if outcome.findings:
                     keep(number, numbered(seed, number), outcome)
                 tally.add(outcome)
-                if display.is_due():
+                if display.is_due(LIVE_SECONDS):
                     display.say(str(tally))
             alike = Counter[tuple[str, ...]]()
             for number, outcome in tally.failures.items():
@@ -111,15 +109,8 @@ def run_campaign(
                     keep(number, small, simulator.run(small))
         except KeyboardInterrupt:
             interrupted = True
-    report = {
-        "format": formats.REPORT,
-        "version": release(),
-        "simulator": True,
-        "seed": seed,
-        **tally.as_json(),
-    }
-    report |= {"wall_seconds": round(time.monotonic() - began, 3), "interrupted": interrupted}
-    write_atomic(out / REPORT, json.dumps(report, indent=1).encode() + b"\n")
+    figures = {"simulator": True, "seed": seed, **tally.as_json()}
+    report = write_report(out, figures, display.wall_s, interrupted)
     for number, outcome in tally.failures.items():
         click.echo(f"history {number}: {outcome.findings[0]}\n  {commands[number]}", err=True)
     if as_json:
@@ -129,10 +120,3 @@ def run_campaign(
             click.echo(f"fthsdp check did not judge {count:,} of the histories, because {why}")
         click.echo(f"report: {out / REPORT}\n{'interrupted after ' if interrupted else ''}{tally}")
     return INTERRUPTED if interrupted else WRONG if tally.failures else OK
-
-
-def replay_history(history: History) -> int:
-    with closing(Simulator()) as simulator:
-        outcome = simulator.run(history)
-    click.echo(story(outcome), nl=False)
-    return WRONG if outcome.findings else OK

@@ -1,10 +1,13 @@
 """Runs a saved case again and prints its events."""
 
+from contextlib import closing
 from pathlib import Path
 
 import click
 import msgspec
 
+from emulator.simulator import reduce
+from emulator.simulator.client import Simulator
 from emulator.simulator.history import History
 from emulator.simulator.validation import loads
 from faultinject import ScheduleError, check
@@ -16,7 +19,6 @@ from ftruntime.system.files import read_input
 from ftruntime.system.formats import refusal_of_json
 
 from .failure import story
-from .histories import replay_history
 from .run import run, settings_of
 
 
@@ -24,7 +26,10 @@ def replay(file: Path) -> int:
     """Run the self-contained case in ``file``. Raises UserError if it is not a valid case."""
     case = read_case(file)
     if isinstance(case, History):
-        return replay_history(case)
+        with closing(Simulator()) as simulator:
+            outcome = simulator.run(case)
+        click.echo(reduce.story(outcome), nl=False)
+        return WRONG if outcome.findings else OK
     found = run(case)
     click.echo("\n".join(story(found, case)))
     return WRONG if found.verdict.labels else OK

@@ -13,6 +13,7 @@ import traceback
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -99,8 +100,9 @@ def run(case: Case, seconds: float = MOST_SECONDS) -> Ran:
     out_of_data = head is not None and head.finished
     crashes = _crashes_without_progress(case, entries)
     may_stop = out_of_data or (emulation.given_up and crashes >= TRIES)
-    if not labels and emulation.step_reached < case.job["steps"] and not may_stop:
-        labels, details = (STUCK,), (emulation.given_up or _stuck(emulation, case),)
+    if not labels and emulation.step_reached < (steps := case.job["steps"]) and not may_stop:
+        at = f"step {emulation.step_reached} of {steps} after {emulation.now:,.0f} virtual seconds"
+        labels, details = (STUCK,), (emulation.given_up or f"no fault was left, and the job stood at {at}",)
     if not labels and crashes > TRIES:
         labels, details = (ENDLESS,), (f"a replica has crashed {crashes} times without a new highest step",)
     verdict = Verdict(
@@ -129,8 +131,11 @@ def _carry_out(
     except TooSlow:
         return (SLOW,), (f"still at it after {seconds:g} s, at {emulation.now:g} virtual seconds",), None
     except Exception as error:  # a protocol assertion, or any other symptom of a bug
-        return (_where(error),), tuple(traceback.format_exc().strip().splitlines()), None
-    return _labels(result), tuple(_failure_lines(result)), result
+        last = traceback.extract_tb(error.__traceback__)[-1]
+        label = f"{type(error).__name__} in {Path(last.filename).name}:{last.name}"
+        return (label,), tuple(traceback.format_exc().strip().splitlines()), None
+    firsts = (line for found in result.invariants.values() for line in found.first[:2])
+    return _labels(result), (*result.failures, *firsts), result
 
 
 def _labels(result: Result) -> tuple[str, ...]:
@@ -138,17 +143,6 @@ def _labels(result: Result) -> tuple[str, ...]:
     names = [name for name, found in result.invariants.items() if found.violated]
     never = [f"{line.split(':')[0]} never checked" for line in result.failures if "never checked" in line]
     return (*names, *never) or (("checker",) if result.failures else ())
-
-
-def _failure_lines(result: Result) -> Iterator[str]:
-    yield from result.failures
-    for found in result.invariants.values():
-        yield from found.first[:2]
-
-
-def _where(error: Exception) -> str:
-    last = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__} in {last.filename.replace(chr(92), '/').split('/')[-1]}:{last.name}"
 
 
 def _crashes_without_progress(case: Case, entries: list[Any]) -> int:
@@ -167,11 +161,6 @@ def _crashes_without_progress(case: Case, entries: list[Any]) -> int:
     return max(map(len, lost.values()), default=0)
 
 
-def _stuck(emulation: Emulation, case: Case) -> str:
-    at = f"step {emulation.step_reached} of {case.job['steps']}"
-    return f"no fault was left, and the job stood at {at} after {emulation.now:,.0f} virtual seconds"
-
-
 def _events(entries: list[Any]) -> Counter[str]:
     """Count a log's notable events, such as restarts, by name. They show what the fuzzing has covered."""
     counts: Counter[str] = Counter()
@@ -179,7 +168,10 @@ def _events(entries: list[Any]) -> Counter[str]:
         if (name := EVENTS.get(entry[0])) is not None:
             counts[name] += 1
         elif entry[0] == "head":
-            counts.update(_of_head(entry))
+            if entry[7] is not None:
+                counts[f"rounds {entry[7]['outcome']}"] += 1
+            if entry[9]:
+                counts["rollbacks"] += 1
         elif entry[0] == "register" and entry[3] > 1:
             counts["lives after a restart"] += 1
     return counts
@@ -194,13 +186,6 @@ EVENTS = {
     "shrunk": "shrunk lives",
     "grows": "lives told to grow",
 }
-
-
-def _of_head(entry: Any) -> Iterator[str]:
-    if entry[7] is not None:
-        yield f"rounds {entry[7]['outcome']}"
-    if entry[9]:
-        yield "rollbacks"
 
 
 @contextmanager

@@ -6,6 +6,7 @@ This file must not import the protocol: a mutant's worker must change the protoc
 import multiprocessing
 import os
 import signal
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -42,14 +43,20 @@ def process_pool(jobs: int, tasks_each: int | None = None) -> Iterator[ProcessPo
 def _obey_the_parent() -> None:
     """Make this worker ignore Ctrl-C and exit when its parent does. An orphan would wait for ever."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    Thread(target=_end_with_the_parent, name="parent", daemon=True).start()
+    end_with_parent(1)
 
 
-def _end_with_the_parent() -> None:
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-    parent.join()
-    os._exit(1)
+def end_with_parent(status: int, after_s: float = 0.0) -> None:
+    """End this process when its parent has exited, whatever its threads are waiting for."""
+
+    def end() -> None:
+        parent = multiprocessing.parent_process()
+        assert parent is not None
+        parent.join()
+        time.sleep(after_s)
+        os._exit(status)
+
+    Thread(target=end, name="parent", daemon=True).start()
 
 
 def in_order(run: Run, asked: Any, batches: Iterator[range], jobs: int, engine: str) -> Iterator[Any]:

@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_type_hints
 
@@ -93,26 +93,12 @@ _FLAGS = {"locales": ("--locale",), "ranks_per_replica": ("--ranks-per-replica",
 
 
 def _options[F: Callable[..., Any]](function: F) -> F:
-    for option in reversed(JOB + DETAILS):
-        default = option.default or str(getattr(_DEFAULTS, option.name))
-        many = option.name in MANY
-        if option.type is bool:
-            function = click.option(
-                f"--{option.name.replace('_', '-')}",
-                option.name,
-                is_flag=True,
-                default=None,
-                help=option.help,
-            )(function)
-            continue
-        function = click.option(
-            *_FLAGS.get(option.name, [f"--{option.name.replace('_', '-')}"]),
-            option.name,
-            type=option.type,
-            multiple=many,
-            default=() if many else None,
-            help=f"{option.help}  [default: {default}]",
-        )(function)
+    for name, kind, text, default in reversed(JOB + DETAILS):
+        how: dict[str, Any] = {"is_flag": True, "default": None, "help": text}
+        if kind is not bool:
+            shown = f"{text}  [default: {default or getattr(_DEFAULTS, name)}]"
+            how = {"type": kind, "multiple": name in MANY, "help": shown}
+        function = click.option(*_FLAGS.get(name, [f"--{name.replace('_', '-')}"]), name, **how)(function)
     return function
 
 
@@ -162,48 +148,44 @@ def emulate(
         settings = make_settings(given, config)
         if "mtbf_minutes" in given and settings.faults != "table":
             raise ConfigError(f"--mtbf-minutes {settings.mtbf_minutes:g} does nothing without --faults table")
-        return _run(settings, run_dir, serve, as_json, quiet)
+        return run_and_report(settings, run_dir, as_json, quiet, serve)
     except (ConfigError, ScheduleError) as error:
         raise UserError(str(error)) from None
 
 
-def _run(settings: RunSettings, run_dir: Path | None, serve: str | None, as_json: bool, quiet: bool) -> int:
+def run_and_report(
+    settings: RunSettings,
+    run_dir: Path | None,
+    as_json: bool,
+    quiet: bool,
+    serve: str | None = None,
+    meeting: Any = None,
+) -> int:
+    """Run an emulation, print its result, and return the exit status. Raises ConfigError, ScheduleError."""
     from emulator.virtual.results.open_files import too_few
     from emulator.virtual.results.run_folder import RunDir
-    from emulator.virtual.runs.run import RunError, run
+    from emulator.virtual.runs.progress import Progress
+    from emulator.virtual.runs.run import run
 
     faults = settings.load_faults()  # before the folder is emptied: the file may be in it
     folder = RunDir.create(run_dir, settings)
     try:
-        with _progress(settings, serve, quiet) as display:
-            outcome = run(settings, faults, folder, display)
-    except RunError as error:
-        raise UserError(str(error)) from None
+        with ExitStack() as stack:
+            display = Progress(settings.steps, quiet)
+            if serve is not None:
+                from emulator.virtual.runs.live import Followed
+                from ftruntime.observe.serve import LivePage
+
+                page = stack.enter_context(LivePage(serve))
+                click.echo(f"follow it on {page.url}", err=True)
+                display = Followed(settings, quiet, page)
+            outcome = run(settings, faults, folder, stack.enter_context(display), meeting)
     except OSError as error:
         raise UserError(
             too_few(error)
             or f"cannot write to {folder.path}: {error.strerror or error}; choose another --run-dir"
         ) from None
     return report(outcome, settings, folder.path, as_json)
-
-
-@contextmanager
-def _progress(settings: RunSettings, serve: str | None, quiet: bool) -> Iterator[Any]:
-    """Yield the run's progress display. Raises ConfigError if the ``serve`` address cannot be bound."""
-    from emulator.virtual.runs.progress import progress
-
-    if serve is None:
-        with progress(settings.steps, quiet) as display:
-            yield display
-        return
-    from emulator.virtual.runs.live import Followed
-    from ftruntime.observe.serve import LivePage
-
-    title = f"{settings.replicas} replicas x {settings.ranks_per_replica:,} ranks"
-    with LivePage(serve) as page:
-        click.echo(f"follow it on {page.url}", err=True)
-        with progress(settings.steps, quiet) as display:
-            yield Followed(display, page, title, settings.steps)
 
 
 def report(outcome: Any, settings: RunSettings, path: Path, as_json: bool) -> int:

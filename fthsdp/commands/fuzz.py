@@ -3,7 +3,7 @@
 import json
 import os
 import sys
-import time
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +15,12 @@ from emulator.fuzz.failure import ALIKE, FAILURES, FILES, REPORT, smaller, write
 from emulator.fuzz.histories import run_campaign
 from emulator.fuzz.interrupts import heeding
 from emulator.fuzz.replay import replay
-from emulator.fuzz.report import CampaignProgress, show
-from emulator.fuzz.run import Verdict
+from emulator.fuzz.report import LIVE_SECONDS, one_line, show, write_report
 from emulator.fuzz.tally import Tally
 from emulator.simulator.client import SimulatorError
 from emulator.virtual.pool import ENGINES, LOCAL, PoolError
-from emulator.virtual.results.summary import release
-from faultinject.fuzz import draw_case, formats
+from emulator.virtual.runs.progress import Display
+from faultinject.fuzz import draw_case
 from ftruntime.compat.torch_version import require_torch
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_PROCESSES
@@ -148,57 +147,46 @@ def _run(
     as_json: bool,
     quiet: bool,
 ) -> int:
-    tally, interrupted, began = Tally(), False, time.monotonic()
+    tally, interrupted = Tally(), False
     goal = f"{schedules:,}" if schedules is not None else f"{(seconds or 0.0) / 60:g} minutes"
-    with CampaignProgress(goal, quiet) as display:
+    with Display(quiet) as display:
         try:
             for verdict in heeding(verdicts(seed, jobs, schedules, seconds, engine)):
                 tally.add(verdict)
-                display.update(tally)
+                if display.is_due(LIVE_SECONDS):
+                    display.say(one_line(tally, goal, display.wall_s))
         except KeyboardInterrupt:
             interrupted = True
-        wall = time.monotonic() - began
+        wall = display.wall_s
         commands, stopped = _keep(out, seed, tally, display)
     interrupted = interrupted or stopped
-    found = {
-        "format": formats.REPORT,
-        "version": release(),
-        "seed": seed,
-        **tally.as_json(),
-        "wall_seconds": round(wall, 3),
-    }
-    found["interrupted"] = interrupted
-    write_atomic(out / REPORT, msgspec.json.format(msgspec.json.encode(found), indent=1) + b"\n")
+    found = write_report(out, {"seed": seed, **tally.as_json()}, wall, interrupted)
     _tell(tally, found, wall, commands, out, as_json)
     wrong = tally.failures or tally.not_reached or tally.not_drawn
     return INTERRUPTED if interrupted else WRONG if wrong else OK
 
 
-def _keep(out: Path, seed: int, tally: Tally, display: CampaignProgress) -> tuple[dict[int, str], bool]:
+def _keep(out: Path, seed: int, tally: Tally, display: Display) -> tuple[dict[int, str], bool]:
     """Save each failing case in ``out``, shrinking the first few of each kind until Ctrl-C is pressed.
 
     Returns the command that replays each case, by its number, and whether the shrinking was interrupted.
     """
     commands: dict[int, str] = {}
-    alike: dict[tuple[str, ...], int] = {}
+    alike = Counter[tuple[str, ...]]()
     interrupted = False
     for failure in tally.failures:
-        alike[failure.labels] = alike.get(failure.labels, 0) + 1
-        worth = not interrupted and alike[failure.labels] <= ALIKE and len(commands) < SHRUNK
+        case, folder = draw_case(seed, failure.number), out / FAILURES / f"{failure.number:06d}"
+        alike[failure.labels] += 1
+        small = case
         try:
-            commands[failure.number] = _keep_one(out, seed, failure, worth, display)
+            if not interrupted and alike[failure.labels] <= ALIKE and len(commands) < SHRUNK:
+                display.say(f"making case {failure.number} small: {', '.join(failure.labels)}")
+                small = smaller(case, failure.labels)
+            commands[failure.number] = write_failure(folder, seed, case, small)
         except KeyboardInterrupt:
             interrupted = True
-            commands[failure.number] = _keep_one(out, seed, failure, False, display)
+            commands[failure.number] = write_failure(folder, seed, case, case)
     return commands, interrupted
-
-
-def _keep_one(out: Path, seed: int, failure: Verdict, worth: bool, display: CampaignProgress) -> str:
-    case = draw_case(seed, failure.number)
-    if worth:
-        display.say(f"making case {failure.number} small: {', '.join(failure.labels)}")
-    small = smaller(case, failure.labels) if worth else case
-    return write_failure(out / FAILURES / f"{failure.number:06d}", seed, case, small)
 
 
 def _tell(

@@ -13,8 +13,8 @@ import msgspec
 
 from emulator.virtual.results.run_folder import EVENTS, SCHEDULE, SETTINGS, RunDir
 from emulator.virtual.results.summary import release, track
-from emulator.virtual.runs.progress import progress
-from emulator.virtual.runs.run import RunError, build, drive
+from emulator.virtual.runs.progress import Progress
+from emulator.virtual.runs.run import build, drive
 from faultinject import ScheduleError
 from faultinject.checker import CorruptLog, LogReader
 from faultinject.checker.readable import describe
@@ -72,12 +72,19 @@ def replay(run_dir: Path, as_json: bool, quiet: bool) -> int:
     """
     try:
         found = _again(RunDir.open(run_dir), quiet)
-    except (ConfigError, ScheduleError, RunError) as error:
+    except (ConfigError, ScheduleError) as error:
         raise UserError(str(error)) from None
     if found is None:
         click.echo("interrupted: nothing was compared", err=True)
         return INTERRUPTED
-    _tell(found, as_json)
+    if as_json:
+        click.echo(json.dumps(msgspec.to_builtins(found)))
+    elif found.same:
+        click.echo(f"same trace: {found.replayed}")
+    else:
+        click.echo(f"DIFFERENT trace: recorded {found.recorded}, replayed {found.replayed}")
+        for line in found.difference:
+            click.echo(f"  {line}")
     return OK if found.same else WRONG
 
 
@@ -89,16 +96,16 @@ def _again(folder: RunDir, quiet: bool) -> Compared | None:
     with tempfile.TemporaryDirectory(prefix="fthsdp-replay-") as scratch:
         path = Path(scratch) / EVENTS
         log = EventLog(path)
-        with progress(settings.steps, quiet) as display:
+        with Progress(settings.steps, quiet) as display:
             emulation = build(settings, faults, log, None, display)
             if recorded.folded is not None and settings.fold:
                 emulation.folds.repeat(recorded.folded.seats)
-            interrupted, error = drive(emulation, log, display)
-        if interrupted:
+            ending = drive(emulation, log, display)
+        if ending.interrupted:
             return None
         sums = {track(r): [n, f"{total:016x}"] for r, (n, total) in log.sums().items()}
         found = Compared(log.trace_hash == recorded.trace_hash, recorded.trace_hash, log.trace_hash)
-        if error:
+        if error := ending.error:
             found.difference.append(f"the replay failed: {one_line(error.strip().splitlines()[-1])}")
         if not found.same:
             found.differing = _differing(recorded, sums)
@@ -153,14 +160,3 @@ def _first_event(old: Path, new: Path) -> Iterator[str]:
                 return
     except (OSError, CorruptLog) as error:
         yield f"the recorded log cannot be compared: {one_line(str(error))}"
-
-
-def _tell(found: Compared, as_json: bool) -> None:
-    if as_json:
-        click.echo(json.dumps(msgspec.to_builtins(found)))
-    elif found.same:
-        click.echo(f"same trace: {found.replayed}")
-    else:
-        click.echo(f"DIFFERENT trace: recorded {found.recorded}, replayed {found.replayed}")
-        for line in found.difference:
-            click.echo(f"  {line}")

@@ -17,11 +17,12 @@ import click
 
 from emulator.virtual.config.settings import RunSettings
 from emulator.virtual.config.settings_file import make_settings
+from emulator.virtual.workers.crew import work
 from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.command_line import BAD_INPUT, INTERRUPTED, OK, UserError, one_line
 
-from .emulate import RUN_DIR_HELP, report
+from .emulate import RUN_DIR_HELP, run_and_report
 
 if TYPE_CHECKING:
     from emulator.virtual.workers.wire import Meeting
@@ -48,8 +49,10 @@ def worker(config: Path, run_dir: Path | None, as_json: bool, quiet: bool) -> in
     try:
         settings, meeting = _settings(config)
         if meeting.rank == 0:
-            return _first(settings, meeting, run_dir, as_json, quiet)
-        return _another(settings, meeting)
+            return run_and_report(settings, run_dir, as_json, quiet, meeting=meeting)
+        with tempfile.TemporaryDirectory(prefix="fthsdp-worker-") as scratch:
+            work(settings, None, meeting, Path(scratch) / f"events.{meeting.rank}.log", elsewhere=True)
+        return OK
     except (ConfigError, ScheduleError) as error:
         raise UserError(str(error)) from None
 
@@ -76,33 +79,6 @@ def _number(name: str) -> int:
         raise ConfigError(
             f"{name} is {os.environ[name]!r}: it must be a number, as torchrun sets it"
         ) from None
-
-
-def _first(settings: RunSettings, meeting: Meeting, run_dir: Path | None, as_json: bool, quiet: bool) -> int:
-    from emulator.virtual.results.run_folder import RunDir
-    from emulator.virtual.runs.progress import progress
-    from emulator.virtual.runs.run import RunError, run
-
-    faults = settings.load_faults()
-    folder = RunDir.create(run_dir, settings)
-    try:
-        with progress(settings.steps, quiet) as display:
-            outcome = run(settings, faults, folder, display, meeting)
-    except RunError as error:
-        raise UserError(str(error)) from None
-    return report(outcome, settings, folder.path, as_json)
-
-
-def _another(settings: RunSettings, meeting: Meeting) -> int:
-    from emulator.virtual.workers.crew import work
-    from emulator.virtual.workers.errors import WorkersError
-
-    with tempfile.TemporaryDirectory(prefix="fthsdp-worker-") as scratch:
-        try:
-            work(settings, None, meeting, Path(scratch) / f"events.{meeting.rank}.log", elsewhere=True)
-        except WorkersError as error:
-            raise UserError(str(error)) from None
-    return OK
 
 
 def main() -> None:

@@ -29,6 +29,7 @@ from ftruntime.protocol.config import (
 )
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_AMOUNT, MOST_CHUNKS, MOST_PROCESSES, MOST_RANKS
+from ftruntime.system.memory import host_bytes
 
 from ..devices.hardware import MemoryConfig, slots_bytes
 
@@ -42,7 +43,6 @@ MOST_FAULTS = (
 )
 # A safety stop, far beyond what a run with faults needs: one that cannot make progress must end.
 STOP_HOURS, STOP_FACTOR = 24.0, 20.0
-CGROUP_LIMIT = Path("/sys/fs/cgroup/memory.max")  # what a container may use, which the host does not show
 
 JOB = JobConfig()  # defines the type, the default and the meaning of the settings that a real job has too
 
@@ -410,11 +410,7 @@ def _check_memory(settings: RunSettings, available: int) -> None:
 
 def memory_available() -> int:
     """Return how many more bytes this process may allocate, within the machine's or its container's limit."""
-    available = int(psutil.virtual_memory().available)
-    try:
-        return min(available, int(CGROUP_LIMIT.read_text()))
-    except OSError, ValueError:  # no such limit here, or "max"
-        return available
+    return min(int(psutil.virtual_memory().available), host_bytes())
 
 
 def _gib(size: int) -> str:

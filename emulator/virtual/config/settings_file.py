@@ -89,10 +89,7 @@ def _choices(place: str) -> tuple[str, ...]:
 
 def _read(path: Path) -> dict[str, Any]:
     text = decoded(read_input(path, "a TOML or JSON file", MOST_SETTINGS_MIB))
-    return _parse(text, path.suffix == ".json" or text.lstrip()[:1] == "{")
-
-
-def _parse(text: str, as_json: bool) -> dict[str, Any]:
+    as_json = path.suffix == ".json" or text.lstrip()[:1] == "{"
     try:
         values = msgspec.json.decode(text) if as_json else tomllib.loads(text)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

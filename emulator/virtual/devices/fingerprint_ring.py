@@ -56,11 +56,13 @@ def weights(bucket: int, partition: int, chunk: int) -> tuple[int, int]:
 def layout(geometry: Geometry, index: int) -> Layout:
     """Return the tables of ring member ``index``. The cache compares ``geometry`` by identity."""
     finish = geometry.members - 2
-    even = _even_places(geometry)
 
     def pair(bucket: int, partition: int, chunk: int) -> tuple[int, int]:
         w, v = weights(bucket, partition, chunk)
-        return w, v ^ 1 if (bucket, partition, chunk) in even else v
+        # Decoding divides by the sum of ``w * v`` over a bucket's chunks, modulo 2**64, so that sum must be
+        # odd. Weights are normally odd, so a bucket with an even number of chunks needs one even weight.
+        count = geometry.members * geometry.chunks_per_partition(bucket)
+        return w, v ^ 1 if partition == chunk == 0 and count % 2 == 0 else v
 
     own, sent, received, finished = [], [], [], []
     for number in range(geometry.total):
@@ -79,16 +81,6 @@ def layout(geometry: Geometry, index: int) -> Layout:
         finishers[bucket].append(v)
         divisor[bucket] += w * v
     return Layout(own, sent, received, finished, finishers, [pow(total, -1, 1 << 64) for total in divisor])
-
-
-def _even_places(geometry: Geometry) -> frozenset[tuple[int, int, int]]:
-    """Return the chunks whose decoding weight must be even, so that each bucket's sum can be decoded.
-
-    Decoding divides by the sum of ``w * v`` over a bucket's chunks, modulo 2**64, so that sum must be odd.
-    Weights are normally odd, so a bucket with an even number of chunks needs one even weight.
-    """
-    counts = [geometry.members * geometry.chunks_per_partition(b) for b in range(len(geometry.buckets))]
-    return frozenset((bucket, 0, 0) for bucket, count in enumerate(counts) if count % 2 == 0)
 
 
 def _sums(table: Layout, chunks: list[int]) -> list[int]:
@@ -146,7 +138,7 @@ class Exchange:
         "_layout",
         "_own",
         "_received",
-        "_grads",
+        "gradients",
         "_known",
         "_totals",
         "_done",
@@ -165,8 +157,8 @@ class Exchange:
         self._members = geometry.members
         self._layout = table
         self._own, self._received = table.own, table.received
-        self._grads = [0] * len(geometry.buckets) if grads is None else grads
-        self._known, self._totals = 0, self._grads  # the first chunks, and the sums that they are of
+        self.gradients = [0] * len(geometry.buckets) if grads is None else grads
+        self._known, self._totals = 0, self.gradients  # the first chunks, and the sums that they are of
         self._done: list[int] = []  # those after them
         self._finish = self._done.append
         self._result: list[int] | None = None
@@ -175,22 +167,17 @@ class Exchange:
         """Return outgoing chunk ``number`` from the local gradient. This rank must be its first sender."""
         bucket, w = self._own[number]
         assert bucket >= 0, "only a first share is made from the own gradient alone"
-        return self._grads[bucket] * w & MASK
+        return self.gradients[bucket] * w & MASK
 
     def take(self, number: int, data: int) -> int:
         """Add this rank's gradient to the received chunk ``number``, unless it is fully summed, and return
         the result for the next member. Chunks must come in order."""
         bucket, w, finished = self._received[number]
         if w:
-            data = data + self._grads[bucket] * w & MASK
+            data = data + self.gradients[bucket] * w & MASK
         if finished:
             self._finish(data)
         return data
-
-    @property
-    def gradients(self) -> Sequence[int]:
-        """This rank's gradients, one for each bucket."""
-        return self._grads
 
     @property
     def done(self) -> int:
@@ -217,13 +204,11 @@ class Exchange:
     def reduced(self) -> list[int]:
         """Return each bucket's gradient sum. It is cached, so call this only after all chunks arrived."""
         if self._result is None:
-            self._result = self._sum()
+            if self._members == 1 or (self._known == len(self._layout.finished) and not self._done):
+                self._result = list(self._totals)  # what adding the chunks up would come to
+            else:
+                self._result = _sums(self._layout, [*self._chunks(self._totals, 0, self._known), *self._done])
         return self._result
-
-    def _sum(self) -> list[int]:
-        if self._members == 1 or (self._known == len(self._layout.finished) and not self._done):
-            return list(self._totals)  # what adding the chunks up would come to
-        return _sums(self._layout, [*self._chunks(self._totals, 0, self._known), *self._done])
 
 
 class HeldRound:

@@ -6,17 +6,7 @@ ranks of a job have the same sizes (``hardware.MemoryConfig``), so a rank keeps 
 
 
 class OutOfMemory(Exception):
-    """Raised for an allocation beyond the limit. As on a real device, the allocation changes nothing.
-
-    ``where`` is "hbm" or "host", and ``name`` the buffer. ``wanted``, ``used`` and ``limit`` are bytes.
-    """
-
-    def __init__(self, where: str, name: str, wanted: int, used: int, limit: int) -> None:
-        super().__init__(
-            f"out of memory ({where}): {name} wants {wanted:,} bytes, "
-            f"{used:,} of {limit:,} are in use; lower it or raise memory.{where}"
-        )
-        self.where, self.name, self.wanted, self.used, self.limit = where, name, wanted, used, limit
+    """Raised for an allocation beyond the limit. As on a real device, the allocation changes nothing."""
 
 
 class Memory:
@@ -32,7 +22,10 @@ class Memory:
         """Allocate ``size`` bytes for the buffer ``name``. Raises OutOfMemory if fewer are left."""
         used = self.used + size
         if used > self.limit:
-            raise OutOfMemory(self.where, name, size, self.used, self.limit)
+            raise OutOfMemory(
+                f"out of memory ({self.where}): {name} wants {size:,} bytes, "
+                f"{self.used:,} of {self.limit:,} are in use; lower it or raise memory.{self.where}"
+            )
         self.used = used
 
     def give(self, size: int) -> None:

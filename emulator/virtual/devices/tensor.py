@@ -21,7 +21,7 @@ from ftruntime.protocol.ids import Round
 
 from ..engine.hashing import GOLDEN, mix
 from .corpus import Corpus
-from .fingerprint import FingerprintDevice, Shared, State, adjacent_bits
+from .fingerprint import FingerprintDevice, State, adjacent_bits
 from .tensor_ring import TensorExchange, TensorHeld
 
 ELEMENTS = 64  # in each bucket
@@ -35,18 +35,24 @@ class TensorDevice(FingerprintDevice):
     __slots__ = ()
 
     def initial_state(self) -> State:
-        return initial_state(self.shared, self.position)
+        draw = torch.Generator().manual_seed(mix(self.shared.seed * GOLDEN + self.position + 1) >> 1)
+        size = ELEMENTS * len(self.shared.bucket_bytes)
+        params = torch.randn(size, generator=draw, dtype=torch.float64) * 0.1
+        return torch.cat([torch.zeros(1), params, torch.zeros(2 * size)]).to(torch.float64)
 
     def digest(self) -> int:
         return int.from_bytes(checksum(self.state), "little")
 
     def _gradients(self, corpus: Corpus) -> Any:
-        counts, total = count_bytes(corpus)
+        tokens = torch.frombuffer(bytearray(corpus.tokens()), dtype=torch.uint8).to(torch.int64)
+        counts = torch.bincount(tokens, minlength=256).to(torch.float64)
         grads = []
         for bucket, params in enumerate(self._parts()[0].view(-1, ELEMENTS).unbind()):
-            wanted = counts.roll(shift(self.position, bucket))[:ELEMENTS]
-            grads.append(params * float(total) - wanted)
-        return self._poisoned(torch.cat(grads))
+            wanted = counts.roll((self.position * 7 + bucket * 3) % 256)[:ELEMENTS]
+            grads.append(params * float(len(tokens)) - wanted)
+        if self.nan:
+            grads[0][0] = math.nan
+        return torch.cat(grads)
 
     def _by_bucket(self, grads: Any) -> Any:
         return grads.view(-1, ELEMENTS).unbind()
@@ -58,11 +64,6 @@ class TensorDevice(FingerprintDevice):
         """Views of parameters and moments."""
         params, first, second = self.state[1:].chunk(3)
         return params, first, second
-
-    def _poisoned(self, grads: Tensor) -> Tensor:
-        if self.nan:
-            grads[0] = math.nan
-        return grads
 
     def _corrupt(self, grads: Any) -> None:
         bits = grads[:1].view(torch.int64)
@@ -105,7 +106,7 @@ class TensorDevice(FingerprintDevice):
         self, round: Round, reduced: Any, divisor: int, lr_factor: float, scalars: Sequence[float]
     ) -> State:
         """Return the state after one real optimizer step, or unchanged if the squared norm is not finite."""
-        if skipped(scalars):
+        if scalars and not math.isfinite(scalars[0]):
             return self.state
         params, first, second = (part.clone() for part in self._parts())
         params.grad = reduced / divisor
@@ -116,7 +117,9 @@ class TensorDevice(FingerprintDevice):
         return torch.cat([self.state[:1] + 1, params.detach(), first, second])
 
     def _cut(self, state: State, index: int) -> Any:
-        return cut(state, index, self.shared.ranges)
+        size = -(-len(state) // self.shared.ranges)
+        content = state[index * size : (index + 1) * size].clone()
+        return content, checksum(content)
 
     def intact(self, index: int, data: Any) -> bool:
         content, expected = data
@@ -136,37 +139,6 @@ def _flip(number: Tensor, count: int = 1) -> None:
     """Flip ``count`` bits in the mantissa of a tensor that has one element."""
     bits = number.view(torch.int64)
     bits ^= adjacent_bits(20, count, 21)
-
-
-def initial_state(shared: Shared, position: int) -> Tensor:
-    """Return the initial parameters and optimizer state of a rank. They depend only on seed and position."""
-    draw = torch.Generator().manual_seed(mix(shared.seed * GOLDEN + position + 1) >> 1)
-    size = ELEMENTS * len(shared.bucket_bytes)
-    params = torch.randn(size, generator=draw, dtype=torch.float64) * 0.1
-    return torch.cat([torch.zeros(1), params, torch.zeros(2 * size)]).to(torch.float64)
-
-
-def count_bytes(corpus: Corpus) -> tuple[Tensor, int]:
-    """Return how often each byte value occurs in the samples, and the total number of bytes."""
-    tokens = torch.frombuffer(bytearray(corpus.tokens()), dtype=torch.uint8).to(torch.int64)
-    return torch.bincount(tokens, minlength=256).to(torch.float64), len(tokens)
-
-
-def shift(position: int, bucket: int) -> int:
-    """Return by how much a bucket's byte frequencies are rotated, so that buckets learn different targets."""
-    return (position * 7 + bucket * 3) % 256
-
-
-def skipped(scalars: Sequence[float]) -> bool:
-    """Whether the optimizer step is skipped because the squared gradient norm is NaN or infinite."""
-    return bool(scalars) and not math.isfinite(scalars[0])
-
-
-def cut(state: Tensor, index: int, ranges: int) -> tuple[Tensor, bytes]:
-    """Cut ``state`` into ``ranges`` parts, and return part ``index`` with its checksum."""
-    size = -(-len(state) // ranges)
-    content = state[index * size : (index + 1) * size].clone()
-    return content, checksum(content)
 
 
 def checksum(tensor: Tensor) -> bytes:

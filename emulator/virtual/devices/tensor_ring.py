@@ -7,7 +7,7 @@ in flight may be a view of the sender's gradient.
 
 import math
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache, reduce
 from typing import Any, NamedTuple
 
 import torch
@@ -15,15 +15,6 @@ import torch
 from ftruntime.protocol.geometry import Geometry
 
 Tensor = torch.Tensor
-
-
-class Bucket(NamedTuple):
-    """Describes a bucket, which consists of the gradient slices ``first`` to ``end - 1``. ``turns[k, e]`` is
-    the ring member whose gradient is the k-th to be added to element e."""
-
-    first: int
-    end: int
-    turns: Tensor
 
 
 class Layout(NamedTuple):
@@ -35,7 +26,6 @@ class Layout(NamedTuple):
     received:  by chunk number: (place, whether this member adds to it, whether it is then finished)
     finished:  the place of each finished chunk, in the order of finishing
     sizes:     by place: the number of elements in the piece; it covers all buckets, in the order of elements
-    buckets:   the description of each bucket, which is the same for all members
     """
 
     own: list[int]
@@ -43,7 +33,6 @@ class Layout(NamedTuple):
     received: list[tuple[int, bool, bool]]
     finished: list[int]
     sizes: list[int]
-    buckets: list[Bucket]
 
 
 @lru_cache(maxsize=256)
@@ -62,7 +51,7 @@ def layout(geometry: Geometry, index: int, elements: int) -> Layout:
     for number in range(geometry.finished_total):
         bucket, _, step, chunk = geometry.locate_finished(number)
         finished.append(places[bucket, geometry.received_partition(index, step), chunk])
-    return Layout(own, sent, received, finished, sizes, _buckets(geometry, elements))
+    return Layout(own, sent, received, finished, sizes)
 
 
 def _places(geometry: Geometry, elements: int) -> tuple[dict[tuple[int, int, int], int], list[int]]:
@@ -80,16 +69,11 @@ def _places(geometry: Geometry, elements: int) -> tuple[dict[tuple[int, int, int
 
 
 @lru_cache(maxsize=64)
-def _buckets(geometry: Geometry, elements: int) -> list[Bucket]:
+def _turns(geometry: Geometry, elements: int) -> Tensor:
+    """Return a table whose entry [k, e] is the member whose gradient is the k-th to be added to element e."""
     places, sizes = _places(geometry, elements)
-    found, members = [], geometry.members
-    for bucket in range(len(geometry.buckets)):
-        chunks = geometry.chunks_per_partition(bucket)
-        first, end = places[bucket, 0, 0], places[bucket, 0, 0] + members * chunks
-        starts = torch.tensor([place // chunks for place in range(members * chunks)])
-        starts = starts.repeat_interleave(torch.tensor(sizes[first:end]))
-        found.append(Bucket(first, end, (starts + torch.arange(members).unsqueeze(1)) % members))
-    return found
+    starts = torch.tensor([partition for _, partition, _ in places]).repeat_interleave(torch.tensor(sizes))
+    return (starts + torch.arange(geometry.members).unsqueeze(1)) % geometry.members
 
 
 class TensorShares:
@@ -114,10 +98,9 @@ class TensorShares:
     def totals(self) -> Sequence[Tensor]:
         """Return the members' summed gradient, split into chunks. All members must have called ``put``."""
         if not self._totals:
-            table = self._layout(0)
-            rows = torch.stack(self._gradients).view(self._geometry.members, len(table.buckets), -1)
-            summed = [_sum_in_turns(rows[:, b], bucket.turns) for b, bucket in enumerate(table.buckets)]
-            self._totals = torch.cat(summed).split(table.sizes)
+            rows = torch.stack(self._gradients)
+            turns = _turns(self._geometry, rows.shape[1] // len(self._geometry.buckets))
+            self._totals = reduce(torch.add, rows.gather(0, turns).unbind()).split(self._layout(0).sizes)
         return self._totals
 
     def passed(self, index: int, number: int) -> Tensor:
@@ -138,125 +121,82 @@ class TensorShares:
         return self._pieces[index][place]
 
 
-def _sum_in_turns(shares: Tensor, turns: Tensor) -> Tensor:
-    """Sum ``shares[i, e]`` over the members i, for each element e in the order that ``turns`` gives."""
-    total, *others = shares.gather(0, turns).unbind()
-    for share in others:
-        total = total + share
-    return total
+class _Sums:
+    """Collects the fully summed pieces of a gradient. ``like`` is a flat tensor of its size and type."""
+
+    def __init__(self, geometry: Geometry, index: int, like: Tensor) -> None:
+        self._layout = layout(geometry, index, len(like) // len(geometry.buckets))
+        self._like = like
+        self._pieces: dict[int, Tensor] = {}  # by place
+        self._whole: Tensor | None = None
+
+    def _put(self, place: int, data: Tensor) -> None:
+        self._pieces[place], self._whole = data, None
+
+    def reduced(self) -> Tensor:
+        """Return the pieces as one tensor, which is cached until another arrives. Missing ones are NaN."""
+        if self._whole is None:
+            pieces = [
+                self._pieces[place] if place in self._pieces else self._like.new_full((size,), math.nan)
+                for place, size in enumerate(self._layout.sizes)
+            ]
+            self._whole = torch.cat(pieces)
+        return self._whole
 
 
-class TensorExchange:
+class TensorExchange(_Sums):
     """One round of FTAR at one rank, in which the flat gradient ``grads`` is summed with the others."""
 
-    __slots__ = ("tapped", "_grads", "_index", "_layout", "_shares", "_sums")
     learned = False
     shares = TensorShares
 
     def __init__(self, geometry: Geometry, index: int, grads: Tensor, tapped: bool) -> None:
-        self.tapped, self._index, self._grads = tapped, index, grads
-        self._layout = layout(geometry, index, len(grads) // len(geometry.buckets))
-        self._shares: tuple[Tensor, ...] = ()
-        self._sums = Sums(self._layout, grads)
+        super().__init__(geometry, index, grads)
+        self.tapped, self.gradients = tapped, grads
         if geometry.members == 1:
-            self._sums.fill(self._split())
+            self._pieces = dict(enumerate(self._own))
+
+    @cached_property
+    def _own(self) -> tuple[Tensor, ...]:
+        """This rank's gradient, with one slice for each chunk."""
+        return torch.split(self.gradients, self._layout.sizes)
 
     def produce(self, number: int) -> Tensor:
         """Return outgoing chunk ``number`` from the local gradient. This rank must be its first sender."""
         place = self._layout.own[number]
         assert place >= 0, "only a first share is made from the own gradient alone"
-        return (self._shares or self._split())[place]
-
-    def _split(self) -> tuple[Tensor, ...]:
-        """Split this rank's gradient into one slice for each chunk, on first use."""
-        self._shares = self._grads.split(self._layout.sizes)
-        return self._shares
+        return self._own[place]
 
     def take(self, number: int, data: Tensor) -> Tensor:
         """Add this rank's share to received chunk ``number``, unless it is fully summed, and return it."""
         place, adds, finishes = self._layout.received[number]
         if adds:
-            data = data + (self._shares or self._split())[place]
+            data = data + self._own[place]
         if finishes:
-            self._sums.put(place, data)
+            self._put(place, data)
         return data
 
     def finished(self, index: int) -> Tensor:
-        piece = self._sums.pieces[self._layout.finished[index]]
-        assert piece is not None, "a chunk is tapped once it is finished"
-        return piece
-
-    def reduced(self) -> Tensor:
-        return self._sums.whole()
-
-    @property
-    def gradients(self) -> Tensor:
-        """This rank's gradient, as one flat tensor."""
-        return self._grads
+        place = self._layout.finished[index]
+        assert place in self._pieces, "a chunk is tapped once it is finished"
+        return self._pieces[place]
 
     @property
     def done(self) -> int:
         """The number of chunks that are fully summed at this rank."""
-        return self._sums.count
+        return len(self._pieces)
 
     def finish(self, count: int, totals: Sequence[Tensor]) -> None:
         """Skip ahead until ``count`` chunks are fully summed, using the precomputed sums in ``totals``."""
-        if self.done == 0 and count == len(totals):
-            self._sums.fill(totals)
-            return
-        for place in self._layout.finished[self.done : count]:
-            self._sums.put(place, totals[place])
+        self._pieces |= {place: totals[place] for place in self._layout.finished[self.done : count]}
+        self._whole = None
 
 
-class TensorHeld:
-    """Collects a round's sums at a learner. ``like`` is a flat tensor of their size and type."""
+class TensorHeld(_Sums):
+    """Collects a round's sums at a learner."""
 
-    __slots__ = ("_layout", "_sums")
     learned = True
     tapped = False
 
-    def __init__(self, geometry: Geometry, index: int, like: Tensor) -> None:
-        self._layout = layout(geometry, index, len(like) // len(geometry.buckets))
-        self._sums = Sums(self._layout, like)
-
     def store(self, index: int, data: Tensor) -> None:
-        self._sums.put(self._layout.finished[index], data)
-
-    def reduced(self) -> Tensor:
-        return self._sums.whole()
-
-
-class Sums:
-    """Collects the fully summed pieces of a gradient. Missing ones read as NaN."""
-
-    __slots__ = ("pieces", "_left", "_like", "_sizes", "_whole")
-
-    def __init__(self, table: Layout, like: Tensor) -> None:
-        self.pieces: list[Tensor | None] = [None] * len(table.sizes)
-        self._left, self._sizes, self._like = len(table.sizes), table.sizes, like
-        self._whole: Tensor | None = None
-
-    def put(self, place: int, data: Tensor) -> None:
-        if self.pieces[place] is None:
-            self._left -= 1
-        self.pieces[place] = data
-        self._whole = None
-
-    def fill(self, pieces: Sequence[Tensor]) -> None:
-        """Store all slices of the summed gradient at once. No slice may have been stored before."""
-        self.pieces = list(pieces)
-        self._left, self._whole = 0, None
-
-    @property
-    def count(self) -> int:
-        return len(self.pieces) - self._left
-
-    def whole(self) -> Tensor:
-        """Return all pieces as one flat tensor, which is cached until another piece arrives."""
-        if self._whole is None:
-            pairs = zip(self.pieces, self._sizes, strict=True)
-            self._whole = torch.cat([self._missing(size) if p is None else p for p, size in pairs])
-        return self._whole
-
-    def _missing(self, size: int) -> Tensor:
-        return self._like.new_full((size,), math.nan)
+        self._put(self._layout.finished[index], data)

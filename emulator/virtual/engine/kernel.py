@@ -382,17 +382,6 @@ class Kernel:
             raise KernelError(f"the instant {time!r} s never ends: events beget events without time passing")
 
     @property
-    def pending(self) -> int:
-        """How many events are scheduled and have not run; costs one look at each distinct time."""
-        return self.outside + sum(lane.pending for lanes in self._awake for lane in lanes)
-
-    @property
-    def outside(self) -> int:
-        """The number of pending events in the global queues, which exclude the rings' own queues."""
-        last = sum(len(events) for each in (self._ordered, self._far) for events in each.values())
-        return last + (sum(len(due) for each in (self._due, self._votes) for due in each.values()) >> 1)
-
-    @property
     def _next_near(self) -> float:
         """The time of the next global event that can affect a ring without delay, or infinity."""
         return self._times[0] if self._times else math.inf

@@ -211,7 +211,8 @@ class Timeline:
     def finish(self, step_s: float = 0.0) -> Stalls:
         """Compute the result. No entries may follow. ``step_s`` is an undisturbed step's time, if known."""
         commits = len(self.gaps)
-        expected = step_s or _expected(self.gaps)
+        steps = undisturbed(self.gaps) or [gap.seconds / gap.stretch for gap in self.gaps]
+        expected = step_s or median(steps or [0.0])
         gap, self._gap = self._gap, None
         if gap is not None and self._highest != self._steps:
             self._end_gap(gap)
@@ -221,13 +222,10 @@ class Timeline:
         return Stalls(expected, lost, effective, self.rounds, commits, self.rolled_back, shrunk)
 
 
-def _expected(gaps: list[Gap]) -> float:
-    """Return the median seconds of the undisturbed steps, or else of all steps, or else 0."""
-    undisturbed = [
-        gap.seconds for before, gap in pairwise(gaps)
-        if gap.quiet and gap.contributors == before.contributors and gap.stretch == 1
-    ]  # fmt: skip
-    return median(undisturbed or [gap.seconds / gap.stretch for gap in gaps] or [0.0])
+def undisturbed(gaps: list[Gap]) -> list[float]:
+    """Return the seconds of each step of steady training."""
+    steady = (gap for before, gap in pairwise(gaps) if gap.contributors == before.contributors)
+    return [gap.seconds for gap in steady if gap.quiet and gap.stretch == 1]
 
 
 def _lost(gaps: list[Gap], expected: float) -> dict[str, float]:

@@ -5,29 +5,22 @@ fails.
 """
 
 import errno
-import os
 import resource
+
+import psutil
 
 from ..config.settings import RunSettings
 
 OF_ONE = 24  # of one process alone: log, trace, schedule, libraries while they are loaded
 OF_THE_GATE = 4  # of the store's gate, which also triples the cost of each store connection
 OF_A_WORKER = 6  # pipes and connections of one more worker, seen from the first
-MOST = 1 << 16  # at most this many are opened as a test
 
 
 def check_descriptors(settings: RunSettings, first: bool = True) -> str:
     """Return a message if this process cannot open as many files as the run needs, and otherwise ""."""
-    opened: list[int] = []
-    try:
-        for _ in range(min(needed(settings, first), MOST)):
-            opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
-    except OSError as error:
-        return too_few(error)
-    finally:
-        for each in opened:
-            os.close(each)
-    return ""
+    most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    fits = psutil.Process().num_fds() - 1 + needed(settings, first) <= most  # the count takes one itself
+    return "" if fits else too_few(OSError(errno.EMFILE, ""))
 
 
 def needed(settings: RunSettings, first: bool = True) -> int:

@@ -9,14 +9,12 @@ Event Format", the JSON object form with complete (X), instant (i) and metadata 
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import msgspec
 
 from faultinject.targets import Target
 
-FLUSH_EVENTS = 512
 MOST_LANES = 16  # of one name and replica; overlapping slices beyond it share the last
 LANES = {
     "compute": "step", "vote": "step", "commit": "step",
@@ -31,7 +29,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class TraceWriter:
-    """Streams a trace to ``path``, which appears when it is complete: at ``close``, or at a context's end.
+    """Streams a trace to ``path``, which appears when it is complete: at the end of a ``with`` block.
 
     When the context is left by an exception, no file is made. ``span`` is what the driver calls; ``entry``
     takes the log's entries, for faults and rollbacks. Raises OSError when the disk fails.
@@ -42,12 +40,12 @@ class TraceWriter:
         self._part = path.with_name(path.name + ".part")
         self._file = self._part.open("wb")
         self._file.write(b'{"displayTimeUnit":"ms","traceEvents":[\n')
-        self._pending: list[bytes] = []
-        self._first = True
+        self._separator = b""
         self._ends: dict[tuple[int, str], list[float]] = {}  # when each lane of a name is free again
-        self._process(JOB, "job")
-        for replica in range(replicas):
-            self._process(replica, f"replica {replica}")
+        for replica in (JOB, *range(replicas)):
+            name = "job" if replica == JOB else f"replica {replica}"
+            self._meta(replica, 0, "process_name", {"name": name})
+            self._meta(replica, 0, "process_sort_index", {"sort_index": replica + 1})
 
     def span(
         self, replica: int, name: str, start: float, end: float, args: Mapping[str, Any] | None = None
@@ -79,25 +77,14 @@ class TraceWriter:
     def __enter__(self) -> TraceWriter:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if error is None:
-            self.close()
+    def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
+        if kind is None:
+            self._file.write(b"\n]}\n")
+            self._file.close()
+            os.replace(self._part, self.path)
         else:
             self._file.close()
             self._part.unlink(missing_ok=True)
-
-    def close(self) -> None:
-        """Finish the trace's JSON, and rename the temporary file to ``path``."""
-        self._flush()
-        self._file.write(b"\n]}\n")
-        self._file.close()
-        os.replace(self._part, self.path)
-
-    def _process(self, replica: int, name: str) -> None:
-        self._meta(replica, 0, "process_name", {"name": name})
-        self._meta(replica, 0, "process_sort_index", {"sort_index": replica + 1})
 
     def _meta(self, replica: int, lane: int, name: str, args: Mapping[str, Any]) -> None:
         self._put({"ph": "M", "name": name, **_track(replica, lane), "args": args})
@@ -116,15 +103,8 @@ class TraceWriter:
         return lane
 
     def _put(self, event: dict[str, Any]) -> None:
-        self._pending.append(_encode(event))
-        if len(self._pending) >= FLUSH_EVENTS:
-            self._flush()
-
-    def _flush(self) -> None:
-        if self._pending:
-            self._file.write((b"" if self._first else b",\n") + b",\n".join(self._pending))
-            self._first = False
-            self._pending.clear()
+        self._file.write(self._separator + _encode(event))
+        self._separator = b",\n"
 
 
 def _track(replica: int, lane: int) -> dict[str, int]:

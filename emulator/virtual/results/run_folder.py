@@ -54,20 +54,17 @@ class RunDir:
             raise ConfigError(line)
         try:
             if path is None:
-                return cls(_new_folder(settings.seed))._begin(settings)
+                path = _new_folder(settings.seed)
             _check_free(path)
             path.mkdir(parents=True, exist_ok=True)
-            return cls(path)._begin(settings)
+            cls(path)._clear()
+            write_atomic(path / SETTINGS, to_json(settings))
+            return cls(path)
         except OSError as error:
             where = error.filename or path
             raise ConfigError(
                 f"cannot write to {where}: {error.strerror or error}; choose another --run-dir"
             ) from None
-
-    def _begin(self, settings: RunSettings) -> RunDir:
-        self._clear()
-        write_atomic(self.path / SETTINGS, to_json(settings))
-        return self
 
     @classmethod
     def open(cls, path: Path) -> RunDir:
@@ -125,10 +122,6 @@ class RunDir:
         for pattern in OF_WORKERS:
             for path in self.path.glob(pattern):
                 path.unlink()
-
-    def write_error(self, traceback: str) -> Path:
-        write_atomic(self.path / ERROR, traceback.encode())
-        return self.path / ERROR
 
 
 def is_run(path: Path) -> bool:

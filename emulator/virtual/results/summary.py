@@ -2,6 +2,7 @@
 
 import resource
 import sys
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from importlib.metadata import PackageNotFoundError, version
@@ -86,7 +87,7 @@ def summary(
         "peak_rss_bytes": measured.peak_rss_bytes,
         "messages": counts.messages,
         "faults_injected": len(faults),
-        "faults_by_kind": _by_kind(faults),
+        "faults_by_kind": dict(sorted(Counter(map(kind_of, faults)).items())),
         "causes": {cause: n for cause, n in causes_seen(faults).items() if n or settings.faults == "table"},
         "mtbf_seconds": settings.mtbf_seconds() if settings.faults == "table" else None,
         "effective_training_time": round(stalls.effective, 6),
@@ -123,13 +124,6 @@ def release() -> str:
         return ""
 
 
-def _by_kind(faults: Sequence[AnyFault]) -> dict[str, int]:
-    found: dict[str, int] = {}
-    for fault in faults:
-        found[kind_of(fault)] = found.get(kind_of(fault), 0) + 1
-    return dict(sorted(found.items()))
-
-
 def show(summary: Mapping[str, Any], expected: frozenset[str], console: Console) -> None:
     """Print a run's tables. ``expected`` names the invariants that the run should have exercised."""
     guarantees = summary.get("guarantees", {})
@@ -137,8 +131,8 @@ def show(summary: Mapping[str, Any], expected: frozenset[str], console: Console)
         console.print(guarantees_table(guarantees))
     console.print(_run_table(summary))
     for what, found in (("cause", summary["causes"]), ("kind", summary["faults_by_kind"])):
-        if any(found.values()):
-            console.print(_faults_table(what, found))
+        if seen := {name: times for name, times in found.items() if times}:
+            console.print(counts_table(f"faults by {what}", what, seen))
     console.print(invariants_table(summary["invariants"], expected, guarantees=guarantees))
 
 
@@ -171,13 +165,12 @@ def _run_table(s: Mapping[str, Any]) -> Table:
     return table
 
 
-def _faults_table(what: str, found: Mapping[str, int]) -> Table:
-    table = titled_table(f"faults by {what}")
+def counts_table(title: str, what: str, found: Mapping[str, int], times: str = "times") -> Table:
+    table = titled_table(title)
     table.add_column(what)
-    table.add_column("times", justify="right")
-    for name, times in found.items():
-        if times:
-            table.add_row(name, f"{times:,}")
+    table.add_column(times, justify="right")
+    for name, number in found.items():
+        table.add_row(name, f"{number:,}")
     return table
 
 

@@ -2,29 +2,24 @@
 
 from ftruntime.observe.serve import LivePage
 
-from .progress import Progress, Running
-
-STATES = {"restarting": "restarting", "down": "down", "up": "up"}  # all others catch up
+from ..config.settings import RunSettings
+from ..emulation import Emulation
+from .progress import Progress
 
 
 class Followed(Progress):
-    """Sends progress updates both to the display ``other`` and to the run's live web page."""
+    """Also sends the progress to the run's live web page."""
 
-    def __init__(self, other: Progress, page: LivePage, title: str, steps: int) -> None:
-        self._other, self._page, self._title, self._steps = other, page, title, steps
+    def __init__(self, settings: RunSettings, quiet: bool, page: LivePage) -> None:
+        super().__init__(settings.steps, quiet)
+        self._page = page
+        self._title = f"{settings.replicas} replicas x {settings.ranks_per_replica:,} ranks"
 
-    def meeting(self, here: int, workers: int) -> None:
-        self._other.meeting(here, workers)
-
-    def building(self, ranks: int) -> None:
-        self._other.building(ranks)
-
-    def update(self, run: Running) -> None:
-        """Publish the run's current state to the live web page."""
-        self._other.update(run)
+    def update(self, run: Emulation) -> None:
+        super().update(run)
         self._page.publish(
             run.now,
-            [STATES.get(state, "catching up") for state in run.replica_states],
+            list(run.replica_states),
             title=self._title,
             step=run.step_reached,
             steps=self._steps,
@@ -35,12 +30,3 @@ class Followed(Progress):
                 "messages": f"{run.messages:,}",
             },
         )
-
-    def widening(self, window: int) -> None:
-        self._other.widening(window)
-
-    def checking(self, done: int, total: int) -> None:
-        self._other.checking(done, total)
-
-    def stop(self) -> None:
-        self._other.stop()

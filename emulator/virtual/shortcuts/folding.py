@@ -8,6 +8,7 @@ grouped position, the run restarts from the beginning with twice the window.
 """
 
 from collections.abc import Hashable
+from functools import cache
 from typing import Any
 
 from faultinject import AnyFault, Schedule
@@ -50,7 +51,7 @@ class Folds:
         self._ahead = 0  # how many there were
         self._repeated: dict[Round, list[Position]] | None = None
         self._most = 0
-        self._latency: dict[tuple[Address, Address], float] = {}
+        self._link = cache(job.network.link)  # for the latency, which never changes
         self.window = WINDOW
         self.seats: list[tuple[Round, list[Position]]] = []
         self.seating = Seating(classes(self._links, self._fan_out), self._fan_out)
@@ -91,11 +92,7 @@ class Folds:
 
     def tell(self, process: ProcessState, to: Address, message: m.Message, now: float) -> None:
         """Send ``message`` to the process's parent or child in the replica's tree, over a healthy link."""
-        latency = self._latency.get((process.address, to))
-        if latency is None:
-            latency = self._job.network.link(process.address, to)[0]
-            self._latency[process.address, to] = latency
-        self.deliver(process, to, message, now + latency)
+        self.deliver(process, to, message, now + self._link(process.address, to)[0])
 
     def deliver(self, process: ProcessState, to: Address, message: m.Message, arrival: float) -> None:
         """Deliver ``message`` to the representative of ``to``. The message is delivered only once, but is
@@ -125,10 +122,8 @@ class Folds:
             if process is not None and process.alive and not self.seating.alone(position):
                 if self._repeated is not None:
                     raise RuntimeError(f"rank {position} of replica {replica} was unfolded, and is not now")
-                raise Widen(2 * self.window, self._anew())
-
-    def _anew(self) -> Schedule | DrawnFaults:
-        return self._faults if isinstance(self._faults, Schedule) else self._faults.anew()
+                faults = self._faults
+                raise Widen(2 * self.window, faults if isinstance(faults, Schedule) else faults.anew())
 
     # -- seating -------------------------------------------------------------------------------------
 
@@ -153,7 +148,7 @@ class Folds:
             keys[position] = position_key(job, position, now)
         touched = sorted({*self._positions(round), *(p for each in lasting for p in each)})
         self._sit(round, touched, [keys[old.stands_in[p]] for p in range(old.ranks)])
-        self._latency.clear()
+        self._link.cache_clear()
         states = reseat(job, old, self.seating)
         for process in job.processes.values():
             self.seat(process)

@@ -13,11 +13,11 @@ call ``LockStep.settle``, which performs the pending copy.
 """
 
 import math
+from functools import cache
 from typing import Any, NamedTuple
 
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
-from ftruntime.protocol.congestion import Tier
 from ftruntime.protocol.geometry import Geometry
 from ftruntime.protocol.ids import Position, Replica, Round
 from ftruntime.protocol.share import Share, ShareState
@@ -95,32 +95,6 @@ class Recording(NamedTuple):
     events: int
 
 
-class _Recordings:
-    """Caches the recorded results of running a ring's events, keyed by the ring's initial state.
-
-    The cache is a list and not a dict, because its long keys are slow to hash. Searching is quick: there are
-    few entries, and the one that was used last usually matches.
-
-    recording: the result that the last successful call of ``has`` found
-    """
-
-    def __init__(self) -> None:
-        self.recording: Recording | None = None
-        self._recordings: list[tuple[object, Recording | None]] = []
-
-    def has(self, key: object) -> bool:
-        for place, (known_key, recording) in enumerate(self._recordings):
-            if known_key == key:
-                self.recording = recording
-                if place:
-                    self._recordings.insert(0, self._recordings.pop(place))
-                return True
-        return False
-
-    def add(self, key: object, recording: Recording | None) -> None:
-        self._recordings.append((key, recording))
-
-
 class LockStep:
     """Runs lanes for the kernel. Of several lanes in the same state, it runs one and copies the result.
 
@@ -134,7 +108,7 @@ class LockStep:
         self.folded = self.deferred_lanes = 0
         self._recorded = self._records = 0
         self._defers = not job.settings.fold
-        self._links: dict[Position, tuple[Tier, ...]] = {}
+        self._links_of = cache(job.network.topology.across)  # the tiers of links tell idle rings apart
         # The gradients of each ring's members, by position and round.
         self._shares: list[dict[Round, Any]] = [{} for _ in range(job.config.ranks_per_replica)]
 
@@ -149,7 +123,9 @@ class LockStep:
 
     def run(self, lanes: list[Lane], first: float) -> int:
         """Run ``lanes`` up to the kernel's limit, equal ones only once, and return the number of events."""
-        kernel, known, count = self._job.kernel, _Recordings(), 0
+        kernel, count = self._job.kernel, 0
+        # This is no dict, because its long keys are slow to hash. The one that was used last usually matches.
+        known: list[tuple[object, Recording | None]] = []
         worth = len(lanes) >= FEWEST
         for lane in lanes:
             if lane.next_time >= kernel.limit:
@@ -158,13 +134,16 @@ class LockStep:
             key = self._lane_key(lane) if worth or lane.stands is not None else None
             if key is None:
                 count += lane.run()
-            elif not known.has(key):
-                known.add(key, self._record(lane))
+                continue
+            for place, (other, recording) in enumerate(known):
+                if other == key:
+                    known.insert(0, known.pop(place))
+                    count += lane.run() if recording is None else self._follow(lane, recording)
+                    break
+            else:
+                known.append((key, self._record(lane)))
                 count += self._recorded
                 worth = self._recorded > SHORT * len(self._replicas)
-            else:
-                recording = known.recording
-                count += lane.run() if recording is None else self._follow(lane, recording)
         return count
 
     # -- alike? ------------------------------------------------------------------------------------
@@ -180,13 +159,6 @@ class LockStep:
         images = tuple([part.image(self._free(part.process)) for part in party])
         moving = tuple([(time, tuple(events)) for time, events in due])
         return lane.voting, self._links_of(lane.number), images, moving
-
-    def _links_of(self, position: Position) -> tuple[Tier, ...]:
-        """Return the network tiers (rack, zone, ...) of a ring's links, which tell idle rings apart."""
-        links = self._links.get(position)
-        if links is None:
-            links = self._links[position] = self._job.network.topology.across(position)
-        return links
 
     def _party(self, position: Position) -> Party | None:
         """Return the ranks of the ring at ``position``, or None if it cannot share a result with identical

@@ -7,7 +7,7 @@ positions of a class send and receive the same messages, so one is run and count
 """
 
 from collections.abc import Hashable, Iterable, Sequence
-from functools import cached_property
+from functools import cache, cached_property
 from typing import NamedTuple
 
 from ftruntime.protocol.ids import Position
@@ -90,7 +90,7 @@ class Seating:
         self.counts = dict.fromkeys(self.positions, 0)
         for position in self.stands_in:
             self.counts[position] += 1
-        self._routes: dict[tuple[Position, Position], Route] = {}
+        self.route = cache(self._route)
 
     @cached_property
     def sizes(self) -> list[int]:
@@ -108,26 +108,14 @@ class Seating:
             first.setdefault(self.stands_in[child], child)
         return tuple(sorted(first.values()))
 
-    def route(self, source: Position, target: Position) -> Route:
+    def _route(self, source: Position, target: Position) -> Route:
         """Return the route of a message from the representative ``source`` to its parent or a child."""
-        found = self._routes.get((source, target))
-        if found is None:
-            up = target == parent(source, self.fan_out)
-            found = self._up(source, target) if up else self._down(source, target)
-            self._routes[source, target] = found
-        return found
+        hearer = self.stands_in[target]
+        if target == parent(source, self.fan_out):
+            return Route(next(x for x in self._children(hearer) if self.stands_in[x] == source), hearer, 1)
+        above = parent(hearer, self.fan_out)
+        assert above is not None
+        return Route(above, hearer, sum(self.stands_in[x] == hearer for x in self._children(source)))
 
     def _children(self, position: Position) -> range:
         return children(position, self.ranks, self.fan_out)
-
-    def _up(self, source: Position, target: Position) -> Route:
-        hearer = self.stands_in[target]
-        speaker = next(x for x in self._children(hearer) if self.stands_in[x] == source)
-        return Route(speaker, hearer, 1)
-
-    def _down(self, source: Position, target: Position) -> Route:
-        hearer = self.stands_in[target]
-        above = parent(hearer, self.fan_out)
-        assert above is not None
-        times = sum(self.stands_in[x] == hearer for x in self._children(source))
-        return Route(above, hearer, times)

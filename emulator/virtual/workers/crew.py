@@ -8,12 +8,11 @@ import multiprocessing
 import os
 import signal
 import threading
-import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -21,6 +20,7 @@ from faultinject import Schedule
 from ftruntime.log.eventlog import EventLog, Sums, added, combine
 
 from ..config.settings import Faults, RunSettings
+from ..pool import end_with_parent
 from ..results.open_files import check_descriptors
 from ..results.summary import peak_rss, release
 from .errors import WorkersError
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from .wire import Meeting, Wire
 
 LEAVES_S = 20.0  # for a worker to end by itself
-ORPHANED_S = 5.0
+ORPHANED_S = 5.0  # for a worker to detect the loss of worker 0 by itself, and close its log
 QUIET = 3  # exit status of a worker that has lost another
 ERROR = ".error"  # suffix of the file that has the traceback of a worker
 OnArrival = Callable[[int, int], object]
@@ -45,7 +45,6 @@ class WorkerResult(msgspec.Struct, array_like=True):
     sums: Sums = {}
     entries: int = 0
     messages: int = 0
-    events: int = 0
     peak_rss: int = 0
     log_bytes: int = 0  # of its log, which follows; 0: it lies beside worker 0's
 
@@ -59,17 +58,11 @@ class RunTotals(NamedTuple):
     peak_rss: int
 
 
-class Interruptible(Protocol):
-    """A run that ends at its next check once ``interrupted`` is set."""
-
-    interrupted: bool
-
-
 @contextmanager
-def gently(crossing: Interruptible) -> Iterator[None]:
-    """Make the first Ctrl-C only set ``crossing.interrupted``, so that the run ends at a safe point. A second
-    one ends it at once. Raises KeyboardInterrupt in either case."""
-    if threading.current_thread() is not threading.main_thread():
+def gently(crossing: Windows | None) -> Iterator[None]:
+    """Make the first Ctrl-C only set ``crossing.interrupted``, so that all workers stop together. A
+    second one ends the run at once. Raises KeyboardInterrupt in either case."""
+    if crossing is None or threading.current_thread() is not threading.main_thread():
         yield
         return
 
@@ -98,25 +91,16 @@ class Crew:
         self.crossing, self._wire, self._log = crossing, wire, log
         self.parts: list[WorkerResult] = []
 
-    def gently(self) -> AbstractContextManager[None]:
-        """Return a context that defers Ctrl-C until the workers next synchronize, so all stop together."""
-        return nullcontext() if self.crossing is None else gently(self.crossing)
-
     def finish(self) -> None:
         """Collect the other workers' results. Raises WorkersError."""
-        if self._wire is not None:
+        if self._wire is not None and self._log is not None:
             for rank in self._wire.others:
                 part = msgspec.msgpack.decode(self._wire.hear(rank), type=WorkerResult)
                 self.parts.append(part)
                 if part.log_bytes:
-                    self._take_log(self._wire, rank, part.log_bytes)
-
-    def _take_log(self, wire: Wire, rank: int, size: int) -> None:
-        """Receive ``size`` bytes of a remote worker's log, and store them beside worker 0's log."""
-        assert self._log is not None
-        with part_path(self._log, rank).open("wb") as file:
-            while size > 0:
-                size -= file.write(wire.hear(rank))
+                    with part_path(self._log, rank).open("wb") as file:
+                        while file.tell() < part.log_bytes:
+                            file.write(self._wire.hear(rank))
 
     @property
     def messages(self) -> int:
@@ -162,9 +146,8 @@ def crew(
         others = _others(settings, faults, meeting, log)
     wire = None
     try:
-        with meant_for_one_thread():
-            for process in others:
-                process.start()
+        for process in others:
+            process.start()
         wire = Wire(meeting, lambda met: _ended(others, log, met), on_arrival)
         agree(wire, settings)
         yield Crew(Windows(wire, parted), wire, log)
@@ -199,20 +182,6 @@ def _others(settings: RunSettings, faults: Faults, meeting: Meeting, log: Path) 
     ]
 
 
-@contextmanager
-def meant_for_one_thread() -> Iterator[None]:
-    """Give processes that start in this block one OpenMP thread, since the workers share the cores."""
-    before = os.environ.get("OMP_NUM_THREADS")
-    os.environ["OMP_NUM_THREADS"] = "1"
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ["OMP_NUM_THREADS"]
-        else:
-            os.environ["OMP_NUM_THREADS"] = before
-
-
 def _ended(others: list[Any], log: Path, met: bool) -> str:
     """Describe the first of the workers ``others`` that has failed, or return "". ``met`` says whether all
     workers had connected."""
@@ -220,18 +189,12 @@ def _ended(others: list[Any], log: Path, met: bool) -> str:
         if process.exitcode in (None, 0) or (met and process.exitcode == QUIET):
             continue
         error = part_path(log, rank).with_suffix(ERROR)
-        last = last_line(error)
+        last = error.read_text().strip().rpartition("\n")[2] if error.exists() else ""
         how = f"failed: {last}" if last else f"ended with status {process.exitcode}"
         if not met:
             return f"before all had met, worker {rank} {how}"
         return f"worker {rank} {how}" + (f" (traceback: {error})" if last else "")
     return ""
-
-
-def last_line(error: Path) -> str:
-    """Return the last line of a worker's file of errors, or "" if it wrote none."""
-    lines = error.read_text().strip().splitlines() if error.exists() else []
-    return lines[-1] if lines else ""
 
 
 def _see_off(others: list[Any], grace_s: float) -> None:
@@ -257,7 +220,10 @@ def part_path(log: Path, rank: int) -> Path:
 
 def _spawned(settings: RunSettings, schedule: Schedule | None, meeting: Meeting, log: Path) -> None:
     """The main function of a spawned worker. Errors go to a file, which worker 0 reports."""
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    import torch
+
+    torch.set_num_threads(1)  # the workers share the cores
+    end_with_parent(QUIET, ORPHANED_S)
     try:
         work(settings, schedule, meeting, log)
     except WorkersError as error:
@@ -266,15 +232,6 @@ def _spawned(settings: RunSettings, schedule: Schedule | None, meeting: Meeting,
     except BaseException:
         log.with_suffix(ERROR).write_text(traceback.format_exc())
         os._exit(1)
-
-
-def _end_with_parent() -> None:
-    """Wait for worker 0 to exit, and then end this process, whatever its other threads are waiting for."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None
-    parent.join()
-    time.sleep(ORPHANED_S)  # time to detect the loss itself and close its log
-    os._exit(QUIET)
 
 
 def work(
@@ -287,33 +244,21 @@ def work(
     """
     if line := check_descriptors(settings, first=False):
         raise WorkersError(line)
+    from ..emulation import Emulation
+    from .windows import Windows
     from .wire import Wire
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # only worker 0 handles Ctrl-C
-    wire = Wire(meeting)
-    try:
-        agree(wire, settings)
-        _work(settings, schedule, wire, log, elsewhere)
-    finally:
-        wire.close()
-
-
-def _work(settings: RunSettings, schedule: Schedule | None, wire: Wire, path: Path, elsewhere: bool) -> None:
-    from ..emulation import Emulation
-    from .windows import Windows
-
     parted = split(settings.ranks_per_replica, settings.fan_out, settings.workers)
-    log = EventLog(path)
-    try:
-        faults = settings.load_faults() if schedule is None else schedule
-        job = Emulation(settings, faults, log, crossing=Windows(wire, parted))
-        job.run()
-    finally:
-        log.close()
-    size = path.stat().st_size if elsewhere else 0
-    part = WorkerResult(log.sums(), log.entries, job.messages, job.kernel.events, peak_rss(), size)
-    wire.tell(0, msgspec.msgpack.encode(part))
-    with path.open("rb") as file:
-        while size > 0:
-            size -= len(piece := file.read(PIECE))
-            wire.tell(0, piece)
+    with closing(Wire(meeting)) as wire:
+        agree(wire, settings)
+        with closing(EventLog(log)) as events:
+            faults = settings.load_faults() if schedule is None else schedule
+            job = Emulation(settings, faults, events, crossing=Windows(wire, parted))
+            job.run()
+        size = log.stat().st_size if elsewhere else 0
+        part = WorkerResult(events.sums(), events.entries, job.messages, peak_rss(), size)
+        wire.tell(0, msgspec.msgpack.encode(part))
+        with log.open("rb") as file:
+            while file.tell() < size:
+                wire.tell(0, file.read(PIECE))

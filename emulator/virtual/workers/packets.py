@@ -21,7 +21,7 @@ InTree = (
 )  # fmt: skip
 AnyHubMessage = Command | Report
 
-_encode = msgspec.msgpack.Encoder().encode
+encode = msgspec.msgpack.Encoder().encode
 _message = msgspec.msgpack.Decoder(InTree)
 
 
@@ -79,7 +79,7 @@ class Packet(msgspec.Struct, array_like=True):
     hub_messages: list[tuple[float, AnyHubMessage]] = []
 
 
-_packet = msgspec.msgpack.Decoder(Packet)
+decode = msgspec.msgpack.Decoder(Packet).decode
 
 
 class Outbox:
@@ -100,16 +100,8 @@ class Outbox:
         if index is None:
             index = self._seen[id(message)] = len(self._kept)
             self._kept.append(message)
-            self.messages.append(_encode(message))
+            self.messages.append(encode(message))
         return index
-
-
-def encode(packet: Packet) -> bytes:
-    return _encode(packet)
-
-
-def decode(raw: bytes) -> Packet:
-    return _packet.decode(raw)
 
 
 @lru_cache(maxsize=1024)

@@ -5,7 +5,6 @@ in a replica's tree cross between workers. Whole subtrees go to one worker, so t
 cut; position 0, with the leaders, is worker 0's.
 """
 
-import heapq
 import math
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -32,27 +31,20 @@ class Split(NamedTuple):
     def distances(self, network: Network, fan_out: int) -> list[float]:
         """For each position, the least seconds until an event there can affect another worker: the shortest
         path along the replica's tree."""
-        ranks = len(self.owners)
-        found = [math.inf] * ranks
-        edges: list[list[tuple[Position, float]]] = [[] for _ in range(ranks)]
-        for position in range(1, ranks):
-            above = parent(position, fan_out)
-            assert above is not None
+        found = [math.inf] * len(self.owners)
+        inner = []  # the edges within a worker, from the root down
+        for position in range(1, len(found)):
+            above = parent(position, fan_out) or 0
             latency = _latency(network, position, above)
             if self.owners[position] == self.owners[above]:
-                edges[position].append((above, latency))
-                edges[above].append((position, latency))
+                inner.append((position, above, latency))
             else:
-                found[position] = min(found[position], latency)
-                found[above] = min(found[above], latency)
-        waiting = [(distance, position) for position, distance in enumerate(found) if distance < math.inf]
-        heapq.heapify(waiting)
-        while waiting:
-            distance, position = heapq.heappop(waiting)
-            for other, latency in edges[position]:
-                if distance + latency < found[other]:
-                    found[other] = distance + latency
-                    heapq.heappush(waiting, (distance + latency, other))
+                found[position], found[above] = min(found[position], latency), min(found[above], latency)
+        # A path in a tree goes up, and then down.
+        for position, above, latency in reversed(inner):
+            found[above] = min(found[above], found[position] + latency)
+        for position, above, latency in inner:
+            found[position] = min(found[position], found[above] + latency)
         return found
 
 

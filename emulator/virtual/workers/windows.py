@@ -202,7 +202,7 @@ class Windows:
         for delivery in packet.deliveries:
             team = job.hosts.teams.get(delivery.life)
             if team is None:  # its processes are gone; but the others count on an event at that time
-                job.kernel.at(delivery.time, _nothing, None)
+                job.kernel.at(delivery.time, lambda event, now: None, None)
             else:
                 _deliver(team[delivery.to], delivery, messages[delivery.message])
         for time, word in packet.hub_messages:
@@ -247,10 +247,6 @@ class EffectBounds:
             if distances[address[1]] < least:
                 least = distances[address[1]]
         return least
-
-
-def _nothing(_: object, now: float) -> None:
-    """Discard a message whose receiver has ended."""
 
 
 def _deliver(process: Process, delivery: Delivery, message: m.Message) -> None:

@@ -9,8 +9,8 @@ import errno
 import os
 import struct
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -102,68 +102,55 @@ class Wire:
     def exchange(self, packets: dict[int, bytes]) -> dict[int, bytes]:
         """Send each other worker its packet, and return the packets received from them, by worker. Raises
         WorkersError if a worker is lost."""
-        sends: list[tuple[int, Any]] = []
-        for rank, packet in packets.items():
-            sends += [(rank, work) for work in self._send(rank, packet)]
-        found = {rank: self._receive(rank) for rank in self.others}
-        for rank, work in sends:
-            self._finish(rank, work)
+        sends = {rank: self._send(rank, packet) for rank, packet in packets.items()}
+        found = {rank: self.hear(rank) for rank in self.others}
+        for rank, works in sends.items():
+            self._finish(rank, works)
         return found
 
     def tell(self, rank: int, packet: bytes) -> None:
         """Send ``packet`` to worker ``rank``. Raises WorkersError if that worker is lost."""
-        for work in self._send(rank, packet):
-            self._finish(rank, work)
+        self._finish(rank, self._send(rank, packet))
 
     def hear(self, rank: int) -> bytes:
         """Receive the next packet from worker ``rank``. Raises WorkersError if that worker is lost."""
-        return self._receive(rank)
+        with self._reaching(rank):
+            dist.recv(self._in[rank], rank)
+            raw = self._in[rank].numpy().tobytes()
+            end = HEADER.size + HEADER.unpack_from(raw)[0]
+            if end > FIRST:
+                dist.recv(rest := torch.empty(end - FIRST, dtype=torch.uint8), rank)
+                raw += rest.numpy().tobytes()
+        return raw[HEADER.size : end]
 
     def _send(self, rank: int, packet: bytes) -> list[Any]:
         """Start sending ``packet`` to worker ``rank``, and return the handles to wait for."""
-        first, room = self._out[rank].numpy(), FIRST - HEADER.size
-        first[: HEADER.size] = np.frombuffer(HEADER.pack(len(packet)), np.uint8)
-        head = packet[:room]
-        first[HEADER.size : HEADER.size + len(head)] = np.frombuffer(head, np.uint8)
-        works = [self._start(rank, self._out[rank])]
-        if len(packet) > room:
-            works.append(self._start(rank, torch.frombuffer(bytearray(packet[room:]), dtype=torch.uint8)))
-        return works
+        raw, parts = HEADER.pack(len(packet)) + packet, [self._out[rank]]
+        parts[0].numpy()[: len(raw)] = np.frombuffer(raw[:FIRST], np.uint8)
+        if len(raw) > FIRST:
+            parts.append(torch.frombuffer(bytearray(raw[FIRST:]), dtype=torch.uint8))
+        with self._reaching(rank):
+            return [dist.isend(part, rank) for part in parts]
 
-    def _start(self, rank: int, tensor: torch.Tensor) -> Any:
+    def _finish(self, rank: int, works: list[Any]) -> None:
+        with self._reaching(rank):
+            for work in works:
+                work.wait()
+
+    @contextmanager
+    def _reaching(self, rank: int) -> Iterator[None]:
+        """Turn an error of gloo into a WorkersError that says what has become of worker ``rank``."""
         try:
-            return dist.isend(tensor, rank)
+            yield
         except RuntimeError as error:
-            raise self._lost(rank, error) from None
-
-    def _receive(self, rank: int) -> bytes:
-        try:
-            dist.recv(self._in[rank], rank)
-            raw = self._in[rank].numpy().tobytes()
-            (length,) = HEADER.unpack_from(raw)
-            left = length - (FIRST - HEADER.size)
-            if left <= 0:
-                return raw[HEADER.size : HEADER.size + length]
-            rest = torch.empty(left, dtype=torch.uint8)
-            dist.recv(rest, rank)
-        except RuntimeError as error:
-            raise self._lost(rank, error) from None
-        return raw[HEADER.size :] + rest.numpy().tobytes()
-
-    def _finish(self, rank: int, work: Any) -> None:
-        try:
-            work.wait()
-        except RuntimeError as error:
-            raise self._lost(rank, error) from None
-
-    def _lost(self, rank: int, error: RuntimeError) -> WorkersError:
-        said = _first_line(error)
-        if "imed out" in said:
-            return WorkersError(f"worker {rank} said nothing in time: is its machine overloaded or stopped?")
-        until = time.monotonic() + REAPED_S
-        while not (ended := self._lost_children(True)) and time.monotonic() < until:
-            time.sleep(0.01)
-        return WorkersError(ended or f"worker {rank} is gone: {said.rsplit('] ', 1)[-1]}")
+            said = _first_line(error)
+            if "imed out" in said:
+                why = "is its machine overloaded or stopped?"
+                raise WorkersError(f"worker {rank} said nothing in time: {why}") from None
+            until = time.monotonic() + REAPED_S
+            while not (ended := self._lost_children(True)) and time.monotonic() < until:
+                time.sleep(0.01)
+            raise WorkersError(ended or f"worker {rank} is gone: {said.rsplit('] ', 1)[-1]}") from None
 
     def close(self) -> None:
         """Leave the group."""

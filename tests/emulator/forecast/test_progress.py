@@ -13,7 +13,7 @@ from emulator.forecast import terminal
 def test_a_validation_of_hours_says_once_how_to_shorten_it(monkeypatch, tty, total, quiet, times):
     time, stream = SimpleNamespace(monotonic=lambda: second), io.StringIO()
     stream.isatty = lambda: tty
-    monkeypatch.setattr(terminal, "time", time)
+    monkeypatch.setattr("emulator.virtual.runs.progress.time", time)
     second = 0
     with terminal.ProgressBar(total, quiet, stream) as bar:
         for second in range(60):

@@ -5,6 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 
+from emulator.virtual.devices.memory import Memory
 from emulator.virtual.results.run_folder import RunDir
 from emulator.virtual.runs import run as execute
 from faultinject import load
@@ -201,7 +202,7 @@ def test_a_full_disk_gives_a_one_line_error(fake):
 
 def test_a_mock_gpu_that_is_too_small_is_one_line_and_leaves_no_folder(fake, tmp_path):
     def small(self, *args, **kw):
-        raise execute.OutOfMemory("hbm", "params", 10, 0, 5)
+        Memory("hbm", 5).take("params", 10)
 
     fake.__init__ = small
     result = emulate("--run-dir", "mine", "--quiet")

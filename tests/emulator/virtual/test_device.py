@@ -165,11 +165,8 @@ def test_memory_beyond_the_limit_fails_with_the_numbers_and_changes_nothing(wher
     limits = msgspec.structs.replace(MEMORY, **{where: limit})
     device = _device(memory=limits, retention="host" if name == "retained" else "device")
     before = (device.hbm.used, device.host.used)
-    with pytest.raises(
-        OutOfMemory, match=f"{name} wants .* of {limit:,} are in use.*memory.{where}"
-    ) as caught:
+    with pytest.raises(OutOfMemory, match=f"{name} wants .* of {limit:,} are in use.*memory.{where}"):
         act(device)
-    assert (caught.value.where, caught.value.name, caught.value.limit) == (where, name, limit)
     assert (device.hbm.used, device.host.used) == before
 
 

@@ -18,15 +18,21 @@ def _recorder(kernel, seen):
     return handler
 
 
+def _pending(kernel):
+    last = sum(len(events) for each in (kernel._ordered, kernel._far) for events in each.values())
+    flat = sum(len(due) for each in (kernel._due, kernel._votes) for due in each.values())
+    return last + flat // 2 + sum(lane.pending for lanes in kernel._awake for lane in lanes)
+
+
 @given(st.lists(st.floats(0.0, 4.0).map(lambda t: round(t, 1)), max_size=50))
 def test_events_run_by_time_then_by_order_of_scheduling(times):
     kernel, seen = Kernel(), []
     for number, time in enumerate(times):
         kernel.at(time, _recorder(kernel, seen), number)
-    assert kernel.pending == len(times)
+    assert _pending(kernel) == len(times)
     kernel.run()
     assert seen == sorted((time, number) for number, time in enumerate(times))
-    assert (kernel.events, kernel.pending, kernel.next_time) == (len(times), 0, math.inf)
+    assert (kernel.events, _pending(kernel), kernel.next_time) == (len(times), 0, math.inf)
 
 
 def test_an_event_scheduled_for_the_current_time_runs_after_the_existing_ones():
@@ -49,7 +55,7 @@ def test_run_until_leaves_events_due_at_that_time_and_can_be_resumed():
     for time in (1.0, 2.0, 3.0):
         kernel.at(time, _recorder(kernel, seen), None)
     kernel.run(until=2.0)
-    assert (kernel.now, kernel.events, kernel.pending, kernel.next_time) == (1.0, 1, 2, 2.0)
+    assert (kernel.now, kernel.events, _pending(kernel), kernel.next_time) == (1.0, 1, 2, 2.0)
     kernel.at(1.5, _recorder(kernel, seen), None)  # from outside, as a worker's window does
     kernel.run()
     assert [time for time, _ in seen] == [1.0, 1.5, 2.0, 3.0]
@@ -73,10 +79,10 @@ def test_ordered_events_run_last_in_their_instant_sorted_by_key():
         kernel.in_order(1.0, key, record, f"{key}, number {len(kernel._ordered)}")
     kernel.in_order(1.0, 1, record, "1, the last")
     kernel.at(1.0, record, "first")
-    assert kernel.pending == 6
+    assert _pending(kernel) == 6
     kernel.run()
     assert [event[0] for _, event in seen] == ["f", "1", "1", "1", "2", "3"]
-    assert seen[3][1] == "1, the last" and kernel.pending == 0
+    assert seen[3][1] == "1, the last" and _pending(kernel) == 0
 
 
 def test_lanes_run_ahead_of_remote_events_that_cannot_affect_them_yet():
@@ -90,7 +96,7 @@ def test_lanes_run_ahead_of_remote_events_that_cannot_affect_them_yet():
     kernel.afar(2.0, (1,), record, "first")
     kernel.at(2.0, record, "near")
     kernel.afar(math.inf, (), record, "never")
-    assert (kernel.pending, kernel.next_time) == (6, 1.0)
+    assert (_pending(kernel), kernel.next_time) == (6, 1.0)
     kernel.run(until=2.0)
     assert [event for _, event in seen] == ["lane at 1.0"], "what is near keeps lanes back"
     kernel.run()
@@ -114,7 +120,7 @@ def test_scheduling_in_the_past_is_refused_with_both_times(time):
 def test_an_event_at_infinity_is_not_pending():
     kernel = Kernel()
     kernel.at(math.inf, _recorder(kernel, []), None)
-    assert kernel.pending == 0
+    assert _pending(kernel) == 0
     kernel.run()
     assert kernel.events == 0
 

@@ -7,7 +7,7 @@ import tracemalloc
 
 import pytest
 
-from emulator.virtual.results.perfetto import FLUSH_EVENTS, MOST_LANES, TraceWriter
+from emulator.virtual.results.perfetto import MOST_LANES, TraceWriter
 from tests.faultinject.checker.log_builder import good_log
 
 SPANS = ["quorum", "compute", "ftar", "vote", "commit", "catch-up", "restart", "warm-up"]
@@ -125,6 +125,6 @@ def test_memory_does_not_grow_with_the_run(tmp_path):
         tracemalloc.stop()
         return size
 
-    small = peak(4 * FLUSH_EVENTS)
-    assert peak(40 * FLUSH_EVENTS) < 1.5 * small
-    assert len(_of(_read(tmp_path / "trace.json"), "X")) == 40 * FLUSH_EVENTS
+    small = peak(2048)
+    assert peak(20_480) < 1.5 * small
+    assert len(_of(_read(tmp_path / "trace.json"), "X")) == 20_480

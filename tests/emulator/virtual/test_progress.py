@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from emulator.virtual.runs.progress import LINE_SECONDS, Lines, Live, Progress, one_line, progress, states
+from emulator.virtual.runs.progress import LINE_SECONDS, Progress, one_line, states
 
 
 class Terminal(io.StringIO):
@@ -45,9 +45,10 @@ def test_the_state_summary_always_counts_up_replicas_and_others_only_if_present(
     assert states(["up", "zombie"]) == "1 up, 1 zombie"
 
 
-def test_progress_lines_are_rate_limited():
+def test_progress_lines_are_rate_limited(monkeypatch):
     now, out = [0.0], io.StringIO()
-    lines = Lines(200, out, clock=lambda: now[0])
+    monkeypatch.setattr("emulator.virtual.runs.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
+    lines = Progress(200, stream=out)
     for _ in range(40):
         lines.update(_run())
         now[0] += 0.25 * LINE_SECONDS
@@ -58,14 +59,13 @@ def test_progress_lines_are_rate_limited():
 
 def test_the_building_phase_is_reported_at_once():
     out = io.StringIO()
-    Lines(200, out).building(98_304)
+    Progress(200, stream=out).building(98_304)
     assert out.getvalue() == "building 98,304 ranks\n"
 
 
 def test_a_terminal_sees_a_live_view_with_all_the_numbers():
     out = Terminal()
-    with progress(200, stream=out) as told:
-        assert isinstance(told, Live)
+    with Progress(200, stream=out) as told:
         told.building(768)
         told.update(_run())
         told.checking(1, 2)
@@ -74,18 +74,17 @@ def test_a_terminal_sees_a_live_view_with_all_the_numbers():
         assert words in text, words
 
 
-def test_the_progress_style_depends_on_the_stream_and_on_quiet():
-    assert isinstance(progress(1, stream=io.StringIO()), Lines)
-    quiet = progress(1, quiet=True, stream=Terminal())
-    assert type(quiet) is Progress
-    with quiet as told:
+def test_a_quiet_display_shows_nothing():
+    out = Terminal()
+    with Progress(1, quiet=True, stream=out) as told:
         told.building(1)
         told.update(_run())
         told.checking(0, 0)
+    assert out.getvalue() == ""
 
 
 def test_no_progress_is_written_to_standard_output(capsys):
-    with progress(200) as told:
+    with Progress(200) as told:
         told.building(1)
     captured = capsys.readouterr()
     assert captured.out == "" and "building 1 ranks" in captured.err

@@ -175,12 +175,9 @@ def test_a_missing_file_a_directory_or_an_endless_file_is_refused(tmp_path):
         make_settings({}, big)
 
 
-def test_available_memory_respects_the_containers_limit(monkeypatch, tmp_path):
-    limit = tmp_path / "memory.max"
-    monkeypatch.setattr(settings_module, "CGROUP_LIMIT", limit)
-    limit.write_text("max\n")
+def test_available_memory_respects_the_containers_limit(monkeypatch):
     free = settings_module.memory_available()
-    limit.write_text("1000000\n")
+    monkeypatch.setattr(settings_module, "host_bytes", lambda: 1_000_000)
     assert settings_module.memory_available() == 1_000_000 < free
     with pytest.raises(ConfigError, match=r"768 ranks \(12 replicas x 64\) need about"):
         make_settings({})
