@@ -14,7 +14,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from emulator.forecast.capacity import spares_needed
-from emulator.forecast.emulated import RANKS, moved
+from emulator.forecast.emulated import moved
 from emulator.forecast.gpu_loss import RATES, Model, Policy, at_rate, estimate, failures_until, policies
 from emulator.forecast.job import PlannedJob, changed
 from emulator.forecast.job_file import read_job
@@ -40,7 +40,7 @@ def emulated(job: PlannedJob, policy: Policy, spares: int, hours: float) -> tupl
     """Effective training time, and the share of time that all replicas stalled."""
     settings = policy.settings(changed(job, "run.hours", 2 * hours), spares)
     settings = replace(settings, max_virtual_hours=hours)
-    faults = (tuple(moved(f, RANKS) for f in each) for each in failures(job, policy, 3600 * hours))
+    faults = (tuple(moved(f) for f in each) for each in failures(job, policy, 3600 * hours))
     with tempfile.TemporaryDirectory() as scratch:
         outcome = run(
             settings, faults, RunDir.create(Path(scratch) / "run", settings), Progress(0, quiet=True)

@@ -21,7 +21,8 @@ from emulator.forecast.compare import synchronous_of
 from emulator.forecast.emulated import mtbf_seconds
 from emulator.forecast.job import PlannedJob
 from emulator.forecast.job_file import read_job
-from emulator.forecast.validate import emulated, tasks_of
+from emulator.forecast.runs import ResultCache, carry_out
+from emulator.forecast.validate import answer_of, tasks_of
 from emulator.virtual.pool import LOCAL
 
 JOBS = Path(__file__).parents[2] / "examples/jobs"
@@ -50,7 +51,8 @@ def _emulated(job: PlannedJob, hours: float, seeds: int) -> str:
     with tempfile.TemporaryDirectory(prefix="fthsdp-") as folder:
         tasks = tasks_of(job, None)
         jobs = os.cpu_count() or 1
-        found, _ = emulated(job, capacity(job), tasks, Path(folder), jobs, LOCAL, lambda steps: None)
+        results = carry_out(tasks, ResultCache(Path(folder)), jobs, LOCAL, lambda steps: None)
+    found = answer_of(job, capacity(job), results)
     return f"{found.effective.mean:.1%}" if found.effective else "does not fit"
 
 

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Sequence
-from statistics import median
 
 import msgspec
 
@@ -25,7 +24,7 @@ from .availability import (
     outages_in_plan,
     steps_per_rollback,
 )
-from .capacity import Check
+from .capacity import Check, at_most
 from .compare import Part, System, parts, systems, with_absence, with_commit
 from .data_and_pauses import behind_share, seek_at
 from .emulated import away_seconds, fatal_share, mtbf_seconds
@@ -181,14 +180,11 @@ def answer(
     ]
     reasons = _reasons([*checks, *accepted])
     planned = plan(job, effective, lost, compared, go=not reasons, longest_stall_s=stall.used * limits_stalls)
-    return Answer(
-        version=release(),
+    return msgspec.structs.replace(
+        refused(job, checks),
         go=not reasons,
         reasons=reasons,
-        capacity=checks,
         acceptance=accepted,
-        gap_seconds=mtbf_seconds(job),
-        read=reading(job),
         effective=effective,
         lost=lost,
         stalls=sorted(stall.seconds for run in runs for stall in run.history.stalls),
@@ -206,10 +202,6 @@ def answer(
         virtual_hours=sum(run.seconds for run in runs) / 3600,
         skipped_hours=sum(run.skipped_seconds for run in runs) / 3600,
         kinds=kinds,
-        min_replicas=job.min_replicas,
-        assumptions=assumptions(job),
-        survey=survey(job),
-        job=msgspec.structs.replace(job, recorded=()),
     )
 
 
@@ -357,17 +349,9 @@ def _lost_steps_check(job: PlannedJob, runs: Sequence[SeedResult], bursts: Seque
         warning = _short_log_warning(job, job.layout.replicas)
     if not (lost or warning):
         why += f", and none is expected in {job.plan.days:g} days"
-    ok = lost <= job.accept.lost_steps
     remedy = "use more replicas, evaluate less" if behind_share(job) else "use more replicas"
-    return Check(
-        name="lost steps",
-        ok=ok,
-        used=lost,
-        limit=job.accept.lost_steps,
-        unit="steps",
-        why=why,
-        mend=warning if ok else f"{remedy}, save checkpoints more often, or raise accept.lost_steps",
-    )
+    mend = f"{remedy}, save checkpoints more often, or raise accept.lost_steps"
+    return at_most("lost steps", lost, job.accept.lost_steps, "steps", why, mend, warning)
 
 
 def _short_log_warning(job: PlannedJob, replicas: int) -> str:
@@ -389,15 +373,8 @@ def _safety_check(
     every = [*runs, drill, *bursts, *struck.values()]
     checked = sum(times for times, _ in _invariants(every).values())
     failures = sum(len(run.history.strikes) for run in every)
-    return Check(
-        name="safety",
-        ok=not wrong,
-        used=len(wrong),
-        limit=0,
-        unit="failures",
-        why="; ".join(wrong)
-        or f"all invariants held ({checked:,} checks, in runs with {failures:,} injected failures)",
-    )
+    held = f"all invariants held ({checked:,} checks, in runs with {failures:,} injected failures)"
+    return at_most("safety", len(wrong), 0, "failures", "; ".join(wrong) or held)
 
 
 def _effective_check(
@@ -464,15 +441,7 @@ def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_K
             break
         if kind.stall_seconds > limit:
             warning = warning or f"it would pause for {stall}, but that is unlikely in {days}"
-    return Check(
-        name=LONGEST_STALL,
-        ok=longest <= limit,
-        used=longest,
-        limit=limit,
-        unit="s",
-        why=why,
-        mend=warning if longest <= limit else _stall_remedy(job, longest),
-    )
+    return at_most(LONGEST_STALL, longest, limit, "s", why, _stall_remedy(job, longest), warning)
 
 
 def _with_seek(job: PlannedJob, stall: Check) -> Check:
@@ -490,8 +459,7 @@ def _with_seek(job: PlannedJob, stall: Check) -> Check:
         return msgspec.structs.replace(stall, mend=warning) if seek.seconds > stall.limit else stall
     used = stall.used + seconds
     why = f"training pauses for up to {used:,.0f} s, {seconds:,.0f} s of them to read the stream again"
-    mend = stall.mend if used <= stall.limit else remedy
-    return msgspec.structs.replace(stall, ok=used <= stall.limit, used=used, why=why, mend=mend)
+    return at_most(LONGEST_STALL, used, stall.limit, "s", why, remedy, stall.mend)
 
 
 def _stall_remedy(job: PlannedJob, seconds: float) -> str:
@@ -521,16 +489,15 @@ def _levers(lost: dict[str, float]) -> list[Lever]:
         Lever("half of timeouts.chunk, for what hangs", lost["detect"] / 2),
         Lever("half as many slow links and GPUs", lost["other"] / 2),
     ]
-    if SHRUNK in lost:
-        found.append(Lever("enough spare hosts that no replica shrinks", lost[SHRUNK]))
-    if NO_SPARE in lost:
-        found.append(Lever("enough spare hosts that no replica waits", lost[NO_SPARE]))
-    if SEEKING in lost:
-        found.append(Lever("a stream with a state_dict", lost[SEEKING]))
-    if EVALUATION in lost:
-        found.append(Lever("half as many evaluations", lost[EVALUATION] / 2))
-    if MAINTENANCE in lost:
-        found.append(Lever("half as much maintenance", lost[MAINTENANCE] / 2))
+    for cause, what, share in (
+        (SHRUNK, "enough spare hosts that no replica shrinks", 1.0),
+        (NO_SPARE, "enough spare hosts that no replica waits", 1.0),
+        (SEEKING, "a stream with a state_dict", 1.0),
+        (EVALUATION, "half as many evaluations", 0.5),
+        (MAINTENANCE, "half as much maintenance", 0.5),
+    ):
+        if cause in lost:
+            found.append(Lever(what, share * lost[cause]))
     return sorted(found, key=lambda lever: -lever.gain)
 
 
@@ -541,8 +508,3 @@ def _invariants(runs: Sequence[SeedResult]) -> dict[str, tuple[int, int]]:
             before = found.get(name, (0, 0))
             found[name] = (before[0] + checked, before[1] + violated)
     return found
-
-
-def median_of(values: Sequence[float]) -> float:
-    """Return the median, or 0 if there are no values."""
-    return median(values) if values else 0.0

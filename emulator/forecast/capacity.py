@@ -6,9 +6,10 @@ suggests it. Candidate settings are checked with ``suggest`` off, so that the se
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import replace
 
 from ftruntime.health.limits import NOTICE_S
 from ftruntime.protocol.config import ORDER, Timeouts
@@ -62,6 +63,14 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
         return ("warning" if self.mend else "ok") if self.ok else "NO"
 
 
+def at_most(
+    name: str, used: float, limit: float, unit: str, why: str, mend: str = "", warning: str = ""
+) -> Check:
+    """Check that ``used`` is within ``limit``. If so, the check has the ``warning``, and else ``mend``."""
+    ok = used <= limit
+    return Check(name=name, ok=ok, used=used, limit=limit, unit=unit, why=why, mend=warning if ok else mend)
+
+
 def capacity(job: PlannedJob) -> list[Check]:
     """Return the checks of whether the job fits its machines, in the order of the report."""
     checks = (gpu_memory, host_memory, network, catch_up, store, storage, notice, timeouts)
@@ -92,7 +101,7 @@ def gpu_memory(job: PlannedJob, suggest: bool = True) -> Check:
     if used > limit and suggest:
         larger = f"use more GPUs, or such with {used / limit * there:,.0f} GiB"
         mend = _larger_replicas(job, gpu_memory) or f"{larger}: fewer replicas do not help"
-    return Check(name="GPU memory", ok=used <= limit, used=used, limit=limit, unit="GiB", why=why, mend=mend)
+    return at_most("GPU memory", used, limit, "GiB", why, mend)
 
 
 def _usable_share(job: PlannedJob, is_measured: bool) -> float:
@@ -111,12 +120,8 @@ def host_memory(job: PlannedJob, suggest: bool = True) -> Check:
         most = f"up to {used:,.0f} GiB if saves queue up or a recovery is long"
         why = f"a host needs {usual:,.0f} GiB of {there:,.0f} GiB, and {most}"
         used = usual if used <= limit else used
-    mend = (
-        ""
-        if used <= limit or not suggest
-        else _larger_replicas(job, host_memory) or "use hosts with more memory"
-    )
-    return Check(name="host memory", ok=used <= limit, used=used, limit=limit, unit="GiB", why=why, mend=mend)
+    larger = _larger_replicas(job, host_memory) if used > limit and suggest else ""
+    return at_most("host memory", used, limit, "GiB", why, larger or "use hosts with more memory")
 
 
 def network(job: PlannedJob, suggest: bool = True) -> Check:
@@ -127,7 +132,7 @@ def network(job: PlannedJob, suggest: bool = True) -> Check:
     if used:
         why += f"; {1 - exposed_seconds(job) / ftar_seconds(job):.0%} of it is hidden"
     mend = "" if used <= limit or not suggest else _network_remedy(job)
-    return Check(name="network", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
+    return at_most("network", used, limit, "s", why, mend)
 
 
 def _network_remedy(job: PlannedJob) -> str:
@@ -159,15 +164,14 @@ def catch_up(job: PlannedJob, suggest: bool = True) -> Check:
     if limit < job.runtime.window:
         why += " within catch_up.held_bytes"
     mend = "" if used <= limit or not suggest else _catch_up_remedy(job)
-    return Check(name="catch-up", ok=used <= limit, used=used, limit=limit, unit="steps", why=why, mend=mend)
+    return at_most("catch-up", used, limit, "steps", why, mend)
 
 
 def tap(job: PlannedJob) -> Check:
     """Check that a step's gradient sums reach a returning replica within a step, or else all must wait."""
     used, limit = tap_seconds(job), job.model.step_seconds
     why = f"the gradients of a step of {limit:g} s need {used:,.1f} s to reach a recovering replica's host"
-    mend = "" if used <= limit else "set runtime.catch_up to zeros"
-    return Check(name="tap", ok=used <= limit, used=used, limit=limit, unit="s", why=why, mend=mend)
+    return at_most("tap", used, limit, "s", why, "set runtime.catch_up to zeros")
 
 
 def quorum(job: PlannedJob) -> Check:
@@ -178,11 +182,8 @@ def quorum(job: PlannedJob) -> Check:
         f"with a failure every {mtbf_seconds(job):,.0f} s and restarts of {away_seconds(job):,.0f} s, fewer "
         f"than {job.min_replicas} of {job.layout.replicas} replicas are up for {used:.0f}% of the time"
     )
-    mend = (
-        "" if used <= limit else "lower failures.restart_seconds or layout.min_replicas, or fail less often"
-    )
-    ok = round(used, 6) <= limit
-    return Check(name="quorum", ok=ok, used=used, limit=limit, unit="%", why=why, mend=mend)
+    mend = "lower failures.restart_seconds or layout.min_replicas, or fail less often"
+    return replace(at_most("quorum", used, limit, "%", why, mend), ok=round(used, 6) <= limit)
 
 
 def _down_shares(job: PlannedJob) -> list[float]:
@@ -226,34 +227,24 @@ def store(job: PlannedJob, suggest: bool = True) -> Check:
     used = job.layout.replicas * (1 / job.model.step_seconds + RENEWALS / lease)
     limit = BUSY * job.cluster.store_writes_per_second
     why = f"{used:,.2f} writes/s, limit {limit:,.0f}"
-    mend = (
-        "" if used <= limit or not suggest else _larger_replicas(job, store) or "use a faster consensus store"
-    )
-    return Check(
-        name="consensus store", ok=used <= limit, used=used, limit=limit, unit="/s", why=why, mend=mend
-    )
+    larger = _larger_replicas(job, store) if used > limit and suggest else ""
+    return at_most("consensus store", used, limit, "/s", why, larger or "use a faster consensus store")
 
 
 def storage(job: PlannedJob) -> Check:
     """Check that the storage has written a checkpoint before the next is due."""
     every = job.runtime.checkpoint_every
-    used = storage_seconds(job) if every else 0.0
-    limit = every * job.model.step_seconds
+    if not every:
+        return at_most("checkpoint storage", 0.0, 0.0, "s", "no checkpoints are saved")
+    used, limit = storage_seconds(job), every * job.model.step_seconds
     why = (
         f"{checkpoint_bytes(job) / 1e9:,.0f} GB take {used:,.1f} s to write, and are due every {limit:,.0f} s"
     )
     mend = (
         f"set runtime.checkpoint_every to {math.ceil(used / job.model.step_seconds)} (or use faster storage)"
     )
-    return Check(
-        name="checkpoint storage",
-        ok=min(used, storage_seconds(with_best_storage(job))) <= limit,
-        used=used,
-        limit=limit,
-        unit="s",
-        why=why if every else "no checkpoints are saved",
-        mend="" if used <= limit else mend,
-    )
+    check = at_most("checkpoint storage", used, limit, "s", why, mend)
+    return replace(check, ok=check.ok or storage_seconds(with_best_storage(job)) <= limit)
 
 
 def notice(job: PlannedJob) -> Check:
@@ -264,15 +255,9 @@ def notice(job: PlannedJob) -> Check:
         f"raise the scheduler's grace period and checkpoints.notice_seconds to {math.ceil(SPARE * used)}, "
         "or a preemption loses the steps since the last checkpoint"
     )
-    return Check(
-        name="save at SIGTERM",
-        ok=given is None or min(used, storage_seconds(with_best_storage(job))) <= limit,
-        used=used,
-        limit=limit,
-        unit="s",
-        why=f"a save takes {used:,.1f} s, and the grace period is {limit:g} s",
-        mend="" if used <= limit else mend,
-    )
+    why = f"a save takes {used:,.1f} s, and the grace period is {limit:g} s"
+    check = at_most("save at SIGTERM", used, limit, "s", why, mend)
+    return replace(check, ok=check.ok or given is None or storage_seconds(with_best_storage(job)) <= limit)
 
 
 def spare_hosts(job: PlannedJob) -> Check:
@@ -284,10 +269,7 @@ def spare_hosts(job: PlannedJob) -> Check:
     absorbed = _absorbed_hosts(job)
     if absorbed:
         limit, why = limit + absorbed, f"{why}; shrinking makes up for {absorbed:,} more"
-    mend = "" if used <= limit else f"set layout.spare_hosts to {used - absorbed}"
-    return Check(
-        name="spare hosts", ok=used <= limit, used=used, limit=limit, unit="hosts", why=why, mend=mend
-    )
+    return at_most("spare hosts", used, limit, "hosts", why, f"set layout.spare_hosts to {used - absorbed}")
 
 
 def _absorbed_hosts(job: PlannedJob) -> int:
@@ -303,19 +285,14 @@ def _absorbed_hosts(job: PlannedJob) -> int:
 def _larger_replicas(job: PlannedJob, check: Callable[[PlannedJob, bool], Check]) -> str:
     """Suggest the smallest reduction of the number of replicas with which ``check`` passes, or return "".
 
-    With the same number of GPUs, fewer replicas are larger, so each GPU holds a smaller shard.
+    With the same number of GPUs, fewer replicas are larger, so each GPU holds a smaller shard. A single
+    replica is left out, since it cannot train through a failure.
     """
-    for replicas in _divisors_below(job.layout.replicas, job.cluster.gpus):
+    for replicas in range(job.layout.replicas - 1, 1, -1):
         other = changed(job, "layout.replicas", replicas)
-        if check(other, False).ok:
+        if job.cluster.gpus % replicas == 0 and check(other, False).ok:
             return f"set layout.replicas to {replicas} ({other.ranks_per_replica:,} GPUs each)"
     return ""
-
-
-def _divisors_below(replicas: int, gpus: int) -> Iterable[int]:
-    """Yield the numbers below ``replicas`` that divide ``gpus``, largest first. 1 is left out, since a single
-    replica cannot train through a failure."""
-    return (number for number in range(replicas - 1, 1, -1) if gpus % number == 0)
 
 
 # -- time-outs --------------------------------------------------------------------------------------
@@ -323,23 +300,16 @@ def _divisors_below(replicas: int, gpus: int) -> Iterable[int]:
 
 def timeouts(job: PlannedJob) -> Check:
     """Check that each timeout outlasts what it waits for, and that a step fits into a round."""
+    step_s, round_s = job.model.step_seconds, job.runtime.timeouts.get("round", Timeouts().round)
     try:
-        found = settings_of(job, 0).job_config().timeouts
+        settings_of(job, 0)
     except ConfigError as error:
-        what, mend = str(error), _nearest_timeouts(job)
-        if not what.startswith(ABOUT_TIME):
+        if not str(error).startswith(ABOUT_TIME):
             raise
-        return Check(
-            name="time-outs",
-            ok=False,
-            used=job.model.step_seconds,
-            limit=job.runtime.timeouts.get("round", Timeouts().round),
-            unit="s",
-            why=what.partition(": ")[0],
-            mend=mend,
-        )
-    why = f"a step of {job.model.step_seconds:g} s fits into its timeout of {found.round:g} s"
-    return Check(name="time-outs", ok=True, used=job.model.step_seconds, limit=found.round, unit="s", why=why)
+        why, mend = str(error).partition(": ")[0], _nearest_timeouts(job)
+        return Check(name="time-outs", ok=False, used=step_s, limit=round_s, unit="s", why=why, mend=mend)
+    why = f"a step of {step_s:g} s fits into its timeout of {round_s:g} s"
+    return at_most("time-outs", step_s, round_s, "s", why)
 
 
 def _nearest_timeouts(job: PlannedJob) -> str:

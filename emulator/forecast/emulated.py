@@ -20,12 +20,11 @@ from emulator.forecast.recorded import gap_seconds, replayed, strike_seconds
 from emulator.forecast.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, recovery
 from emulator.virtual.config.settings import RunSettings
 from emulator.virtual.job.hub import APPLY_S
-from faultinject import AnyFault, JobShape
+from faultinject import AnyFault
 from faultinject.causes import CAUSES
 from faultinject.fuzz.settings import OF_A_TRAINER
-from faultinject.model import Patterns
 from faultinject.restart import communicator_init_seconds
-from faultinject.spares import broken_gpus, with_repairs
+from faultinject.spares import Interruption, broken_gpus, with_repairs
 from faultinject.vocabulary import Crash, Drain, GpuBroken, Hang, Pause
 from ftruntime.launch.rules.supervisor import LOST_HOST_S
 from ftruntime.protocol.config import JobConfig
@@ -131,18 +130,13 @@ def _last_bucket(job: PlannedJob) -> dict[str, Any]:
     return {"buckets": 1, "bucket_mib": mib, "chunk_mib": math.ceil(mib / job.layout.replicas)}
 
 
-def shape_of(job: PlannedJob) -> JobShape:
-    """Return the replicas, ranks and hosts of the whole job, which faults are drawn for."""
-    return job.shape
-
-
 def mtbf_seconds(job: PlannedJob) -> float:
     """Return the mean time between failures of the whole job. It comes from the failure log, scaled to the
     job's size. Without a log it is the job file's value, or else the published figure."""
     if job.recorded:
         return gap_seconds(job.recorded) / failure_share(job)
     minutes = job.failures.mtbf_minutes
-    return faultinject.default_mtbf(shape_of(job)) if minutes is None else minutes * 60
+    return faultinject.default_mtbf(job.shape) if minutes is None else minutes * 60
 
 
 def away_seconds(job: PlannedJob) -> float:
@@ -157,7 +151,7 @@ def away_seconds(job: PlannedJob) -> float:
     return job.failures.restart_seconds or max(parts, recovery(gpus, cold=False).seconds)
 
 
-def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+def faults_of(job: PlannedJob, seed: int) -> Iterator[Interruption]:
     """Return the faults of the whole job, mapped to the ranks that are emulated.
 
     A replica that restarts always finds a spare host: a shortage takes days to build up, and is computed in
@@ -166,7 +160,7 @@ def faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
     return as_emulated(job, whole_faults_of(job, seed))
 
 
-def whole_faults_of(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+def whole_faults_of(job: PlannedJob, seed: int) -> Iterator[Interruption]:
     """Return the faults of one seed, at the ranks of the whole job."""
     early_s = early_seconds(job, seed)
     return (
@@ -185,19 +179,17 @@ def early_seconds(job: PlannedJob, seed: int) -> float:
     return max(0, int(first_s / step_s) - LEAD_STEPS) * step_s
 
 
-def _at_their_times(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+def _at_their_times(job: PlannedJob, seed: int) -> Iterator[Interruption]:
     if job.shrinks:
         return faults_with_repairs(job, seed)
     return _interruptions(job, seed, _begin_seconds(job, seed), None)
 
 
-def as_emulated(
-    job: PlannedJob, interruptions: Iterator[tuple[AnyFault, ...]]
-) -> Iterator[tuple[AnyFault, ...]]:
+def as_emulated(job: PlannedJob, interruptions: Iterator[Interruption]) -> Iterator[Interruption]:
     """Return faults that cost the emulated ranks what ``interruptions`` would cost the real job."""
     round_s = settings_of(job, 0).job_config().timeouts.round
     return (
-        tuple(moved(as_a_real_hang(fault, job.layout.replicas, round_s), RANKS) for fault in faults)
+        tuple(moved(as_a_real_hang(fault, job.layout.replicas, round_s)) for fault in faults)
         for faults in _silent_first(interruptions, silent_host_seconds(job))
     )
 
@@ -248,11 +240,9 @@ def silent_host_seconds(job: PlannedJob) -> float:
     return LOST_HOST_S
 
 
-def _silent_first(
-    interruptions: Iterator[tuple[AnyFault, ...]], silent_s: float
-) -> Iterator[tuple[AnyFault, ...]]:
+def _silent_first(interruptions: Iterator[Interruption], silent_s: float) -> Iterator[Interruption]:
     """Pause each crashed host for ``silent_s`` first, because a real dead host closes no connections."""
-    delayed: deque[tuple[AnyFault, ...]] = deque()
+    delayed: deque[Interruption] = deque()
     for faults in interruptions:
         at = faults[0].at or 0.0
         while delayed and (delayed[0][0].at or 0.0) <= at:
@@ -266,7 +256,7 @@ def _silent_first(
     yield from delayed
 
 
-def faults_with_repairs(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
+def faults_with_repairs(job: PlannedJob, seed: int) -> Iterator[Interruption]:
     """Yield the job's failures as if the job had already been running for a long time.
 
     GPUs that would still be in repair from earlier failures break at time 0. Without them, an emulation of a
@@ -299,7 +289,7 @@ def _broken_gpus(job: PlannedJob, fault: GpuBroken) -> tuple[int, ...]:
 
 def _interruptions(
     job: PlannedJob, seed: int, begin_s: float, repair_s: float | None
-) -> Iterator[tuple[AnyFault, ...]]:
+) -> Iterator[Interruption]:
     """Return the job's failures from second ``begin_s`` on, each as a tuple of faults. Given the repair time
     ``repair_s``, broken GPUs stay broken until they are repaired."""
     if job.recorded:
@@ -330,25 +320,19 @@ def _begin_seconds(job: PlannedJob, seed: int) -> float:
     return strikes[int(seed * GOLDEN_RATIO % 1 * len(strikes))] - LEAD_STEPS * job.model.step_seconds
 
 
-def drawn_faults(job: PlannedJob, seed: int) -> Iterator[tuple[AnyFault, ...]]:
-    patterns = Patterns(**{name: getattr(job.failures, name) for name in Patterns.__struct_fields__})
-    return faultinject.interruptions(
-        shape_of(job), seed=seed, mtbf_seconds=mtbf_seconds(job), patterns=patterns
-    )
+def drawn_faults(job: PlannedJob, seed: int) -> Iterator[Interruption]:
+    patterns = job.failures.patterns
+    return faultinject.interruptions(job.shape, seed=seed, mtbf_seconds=mtbf_seconds(job), patterns=patterns)
 
 
-def moved(fault: AnyFault, ranks: int) -> AnyFault:
-    """Retarget ``fault`` at one of the few emulated ``ranks``. Only faults that hit a leader go to rank 0."""
+def moved(fault: AnyFault) -> AnyFault:
+    """Retarget ``fault`` at one of the two emulated ranks. Only faults that hit a leader go to rank 0."""
     rank = getattr(fault, "rank", None)
     if rank is not None:
-        return replace(fault, rank=(rank[0], _stand_in(rank[1], ranks)))
+        return replace(fault, rank=(rank[0], min(rank[1], 1)))
     for name in ("host", "rack"):
         place = getattr(fault, name, None)
         if place is not None and place[1]:
             # The first host or rack has the leader and all that are run; any other has ranks that are not.
-            return replace(fault, **{name: None, "rank": (place[0], _stand_in(place[1], ranks))})
+            return replace(fault, **{name: None, "rank": (place[0], 1)})
     return fault
-
-
-def _stand_in(position: int, ranks: int) -> int:
-    return 0 if position == 0 or ranks == 1 else 1 + (position - 1) % (ranks - 1)

@@ -70,17 +70,14 @@ class Watcher:
         kind, now = entry[0], entry[1]
         self.has_rolled_back |= kind == "head" and entry[9] is not None
         if kind == "head" and entry[8] is not None:
-            self._planned(entry[8], now)
+            for replica, _ in entry[8]["contributors"]:
+                self._turn(replica, TRAINING, now)
         elif kind == "register":
             self._turn(entry[2], CATCHING_UP, now)
         elif kind in ("crash", "exit"):
             self._turn(entry[2], DOWN, now)
         elif kind == "fault":
             self._struck(entry[2], now)
-
-    def _planned(self, plan: dict[str, Any], now: float) -> None:
-        for replica, _ in plan["contributors"]:
-            self._turn(replica, TRAINING, now)
 
     def _turn(self, replica: int, state: str, now: float) -> None:
         before, since = self._since.setdefault(replica, (CATCHING_UP, 0.0))

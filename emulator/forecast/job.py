@@ -12,8 +12,9 @@ import msgspec
 
 from emulator.forecast.cause_names import Effect
 from emulator.forecast.records.read import Event, Found
-from emulator.forecast.records.rows import Columns, Hints, OneOrMore
+from emulator.forecast.records.rows import Columns, OneOrMore
 from faultinject import JobShape
+from faultinject.model import Patterns
 
 GIB = 1 << 30
 MONTH_HOURS = 24 * 365 / 12
@@ -201,14 +202,8 @@ class Failures(Section, frozen=True, kw_only=True):
     per_component: bool = False
 
     @property
-    def hints(self) -> Hints:
-        return Hints(
-            columns=self.trace_columns,
-            keep=self.trace_keep,
-            drop=self.trace_drop,
-            ends=self.trace_ends,
-            causes=self.trace_causes,
-        )
+    def patterns(self) -> Patterns:
+        return Patterns(**{name: getattr(self, name) for name in Patterns.__struct_fields__})
 
 
 class Checkpoints(Section, frozen=True, kw_only=True):

@@ -15,10 +15,9 @@ import msgspec
 from emulator.forecast.cause_names import EFFECTS
 from emulator.forecast.recorded import gap_seconds
 from emulator.forecast.records.read import read_record
-from emulator.forecast.records.rows import printable
+from emulator.forecast.records.rows import Hints, printable
 from faultinject import JobShape, ScheduleError
 from faultinject.errors import choose, shown
-from faultinject.model import Patterns
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_RANKS
@@ -48,17 +47,15 @@ _RANGES = {
     "window": (1, 1 << 16),
 }
 _PLACE = re.compile(r" - at `\$\.?(.*)`$")
-# Numbers that may be 0. All others must be positive.
+# Numbers for which that range begins at 0.
 _FROM_ZERO = (
     "checkpoint_every",
     "spare_hosts",
-    "lost_steps",
     "offenders",
     "bursts",
     "offender_share",
     "attention_share",
     "activations_gib",
-    "maintenance_hours",
     "extra_power",
     "storage_price",
     "seek_seconds",
@@ -152,9 +149,15 @@ def _converted(values: dict[str, Any], lines: Lines, figures: Figures) -> Planne
 
 def _with_log(job: PlannedJob, base: Path) -> PlannedJob:
     failures = job.failures
-    hosts = (failures.trace_gpus or job.cluster.gpus) // job.cluster.gpus_per_host
+    hints = Hints(
+        columns=failures.trace_columns,
+        keep=failures.trace_keep,
+        drop=failures.trace_drop,
+        ends=failures.trace_ends,
+        causes=failures.trace_causes,
+        cluster_hosts=(failures.trace_gpus or job.cluster.gpus) // job.cluster.gpus_per_host,
+    )
     try:
-        hints = msgspec.structs.replace(failures.hints, cluster_hosts=hosts)
         events, found = read_record(base / failures.trace, failures.trace_times, hints)
         gap_seconds(events)
     except ScheduleError as error:
@@ -171,7 +174,12 @@ def _with_log(job: PlannedJob, base: Path) -> PlannedJob:
 def check_job(job: PlannedJob, lines: Lines | None = None) -> None:
     """Raise ConfigError for the job's first invalid value, prefixed with its line if ``lines`` has it."""
     for place, complaint in _complaints(job):
-        raise _at(lines or {}, tuple(place.split(".")), complaint)
+        raise _at(lines or {}, tuple(place.split(".")), f"{place} {complaint}")
+    try:
+        shape = JobShape(replicas=job.layout.replicas, ranks_per_replica=job.ranks_per_replica)
+        job.failures.patterns.check(shape)
+    except ScheduleError as error:
+        raise _at(lines or {}, ("failures", str(error).partition(":")[0]), f"failures.{error}") from None
 
 
 def _at(lines: Lines, place: KeyPath, complaint: str) -> ConfigError:
@@ -287,29 +295,24 @@ def _complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
         if isinstance(getattr(job, section), Section):
             yield from _out_of_range(section, getattr(job, section))
     for key, value in job.runtime.timeouts.items():
-        place = f"runtime.timeouts.{key}"
         if not 0 < value < 1e9:
-            yield place, f"{place} {value:g} does not fit; write seconds, more than 0"
+            yield f"runtime.timeouts.{key}", f"{value:g} does not fit; write seconds, more than 0"
     for key in ("mtbf_minutes", "weibull_shape", "bursts", "offenders", "per_component"):
         if job.failures.trace and getattr(job.failures, key):
-            place = f"failures.{key}"
-            yield place, f"{place} contradicts failures.trace, which says how often failures come; keep one"
+            yield (
+                f"failures.{key}",
+                "contradicts failures.trace, which says how often failures come; keep one",
+            )
     yield from _layout_complaints(job)
     if job.shrinks:
         yield from _shrink_complaints(job)
     if job.run.hours > MOST_RUN_HOURS:
-        yield "run.hours", f"run.hours {job.run.hours:g} is more than a year; write fewer"
+        yield "run.hours", f"{job.run.hours:g} is more than a year; write fewer"
     if 3600 * job.run.hours / job.model.step_seconds > MOST_RUN_STEPS:
-        what = f"run.hours {job.run.hours:g} are more than {MOST_RUN_STEPS:,} steps of model.step_seconds"
+        what = f"{job.run.hours:g} are more than {MOST_RUN_STEPS:,} steps of model.step_seconds"
         yield "run.hours", f"{what}; write fewer"
     if job.run.seeds > MOST_SEEDS:
-        yield "run.seeds", f"run.seeds {job.run.seeds} is too many; write at most {MOST_SEEDS}"
-    failures = job.failures
-    try:
-        shape = JobShape(replicas=job.layout.replicas, ranks_per_replica=job.ranks_per_replica)
-        Patterns(**{name: getattr(failures, name) for name in Patterns.__struct_fields__}).check(shape)
-    except ScheduleError as error:
-        yield f"failures.{str(error).partition(':')[0]}", f"failures.{error}"
+        yield "run.seeds", f"{job.run.seeds} is too many; write at most {MOST_SEEDS}"
 
 
 def _out_of_range(name: str, section: msgspec.Struct) -> Iterator[tuple[str, str]]:
@@ -319,52 +322,38 @@ def _out_of_range(name: str, section: msgspec.Struct) -> Iterator[tuple[str, str
             continue
         least, most = _RANGES.get(key, (0, _RANGE[1]) if key in _FROM_ZERO else _RANGE)
         said = f"{value:g}" if isinstance(value, float) else shown(value)
-        if not (value >= 0 if key in _FROM_ZERO else value > 0) or value == math.inf:
-            yield (
-                place,
-                f"{place} {said} does not fit; write a number, {'more than 0' if least else '0 or more'}",
-            )
+        if not (value > 0 if least else value >= 0) or value == math.inf:
+            yield place, f"{said} does not fit; write a number, {'more than 0' if least else '0 or more'}"
         if not least <= value <= most:
-            yield place, f"{place} {said} does not fit; write a number from {least:g} to {most:g}"
+            yield place, f"{said} does not fit; write a number from {least:g} to {most:g}"
         if key in SHARES and value > 1:
-            yield place, f"{place} {value:g} does not fit; it is a share, at most 1"
+            yield place, f"{value:g} does not fit; it is a share, at most 1"
 
 
 def _shrink_complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
     if job.layout.spare_hosts is None:
-        what = "runtime.on_gpu_loss shrink does nothing while there is always a spare host"
+        what = "shrink does nothing while there is always a spare host"
         yield "runtime.on_gpu_loss", f"{what}; set layout.spare_hosts, 0 or more"
     gpus, shrink = job.ranks_per_replica, job.shrink
     least, most = (1, gpus // 2) if shrink.by == "domain" else (2, gpus)
     if gpus < 2:
-        yield (
-            "runtime.on_gpu_loss",
-            "runtime.on_gpu_loss shrink needs replicas of 2 GPUs or more; write restart",
-        )
+        yield "runtime.on_gpu_loss", "shrink needs replicas of 2 GPUs or more; write restart"
     elif not least <= shrink.domain_gpus <= most:
-        what = f"shrink.domain_gpus {shrink.domain_gpus} does not fit replicas of {gpus:,} GPUs"
+        what = f"{shrink.domain_gpus} does not fit replicas of {gpus:,} GPUs"
         yield "shrink.domain_gpus", f"{what}; write {least} to {most:,}"
 
 
 def _layout_complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
-    layout, gpus = job.layout, job.cluster.gpus
-    if job.min_replicas > layout.replicas:
-        least = f"layout.min_replicas {job.min_replicas}"
-        yield "layout.min_replicas", f"{least} is more than layout.replicas {layout.replicas}; lower it"
+    replicas, gpus, size = job.layout.replicas, job.cluster.gpus, job.ranks_per_replica
+    if job.min_replicas > replicas:
+        yield "layout.min_replicas", f"{job.min_replicas} is more than layout.replicas {replicas}; lower it"
     if gpus > MOST_RANKS:
-        yield "cluster.gpus", f"cluster.gpus {gpus:,} is too many; write at most {MOST_RANKS:,}"
-    if not 1 <= layout.replicas <= min(gpus, MOST_REPLICAS):
-        most = min(gpus, MOST_REPLICAS)
-        yield "layout.replicas", f"layout.replicas {layout.replicas} does not fit; write 1 to {most}"
-    elif layout.ranks_per_replica is None and gpus % layout.replicas:
-        near = gpus // layout.replicas * layout.replicas
-        yield (
-            "layout.replicas",
-            f"layout.replicas {layout.replicas} does not divide cluster.gpus {gpus:,}; "
-            f"write a divisor, or ranks_per_replica {gpus // layout.replicas} to use {near:,} of them",
-        )
-    elif layout.replicas * job.ranks_per_replica > gpus:
-        place, size = "layout.ranks_per_replica", job.ranks_per_replica
-        used = f"{size:,} x {layout.replicas} replicas are {layout.replicas * size:,} GPUs"
-        most = gpus // layout.replicas
-        yield place, f"{place} {used}, and cluster.gpus is {gpus:,}; write at most {most:,}"
+        yield "cluster.gpus", f"{gpus:,} is too many; write at most {MOST_RANKS:,}"
+    if not 1 <= replicas <= min(gpus, MOST_REPLICAS):
+        yield "layout.replicas", f"{replicas} does not fit; write 1 to {min(gpus, MOST_REPLICAS)}"
+    elif job.layout.ranks_per_replica is None and gpus % replicas:
+        remedy = f"write a divisor, or ranks_per_replica {size} to use {size * replicas:,} of them"
+        yield "layout.replicas", f"{replicas} does not divide cluster.gpus {gpus:,}; {remedy}"
+    elif replicas * size > gpus:
+        used = f"{size:,} x {replicas} replicas are {replicas * size:,} GPUs, and cluster.gpus is {gpus:,}"
+        yield "layout.ranks_per_replica", f"{used}; write at most {gpus // replicas:,}"

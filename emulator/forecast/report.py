@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from datetime import date
 from importlib.resources import files
+from statistics import median
 from typing import Any, NamedTuple
 
 import msgspec
@@ -12,7 +13,7 @@ from ftruntime.observe.serve import style
 from ftruntime.protocol.errors import ConfigError
 
 from . import figures
-from .answer import LONGEST_STALL, Answer, median_of
+from .answer import LONGEST_STALL, Answer
 from .emulated import away_seconds
 from .first_screen import decision, headline
 from .history import DOWN, History
@@ -44,19 +45,15 @@ def check_libraries() -> None:
 def run_to_draw(runs: Sequence[SeedResult], seeds: int) -> tuple[History | None, str]:
     """Return the timeline of the first of ``runs`` in which a replica fails, and a sentence that says which
     run that is. The first ``seeds`` of them have the job's own rate of failures."""
-    number = next((number for number, run in enumerate(runs) if _has_restart(run.history)), None)
-    if number is None:
-        number = next((number for number, run in enumerate(runs) if _has_failure(run.history)), 0)
+    failed = [number for number, run in enumerate(runs) if _has_failure(run.history)]
+    restarted = [number for number in failed if any(s.state == DOWN for s in runs[number].history.spans)]
+    number = (restarted or failed or [0])[0]
     which = (
         f"This is run {number + 1} of {seeds}{', begun just before a failure' * runs[number].is_early}."
         if number < min(seeds, len(runs))
         else "No replica went down in the runs of the seeds, so this run had failures forced on it."
     )
     return (runs[number].history, which) if runs else (None, "")
-
-
-def _has_restart(history: History) -> bool:
-    return _has_failure(history) and any(span.state == DOWN for span in history.spans)
 
 
 def _has_failure(history: History) -> bool:
@@ -95,17 +92,22 @@ def rendered(
     charts:  maps the id of an HTML element to the chart that is drawn in it
     """
     import jinja2
+    from markupsafe import Markup
     from plotly.offline import get_plotlyjs
+
+    def data(value: Any) -> Markup:
+        """Return JSON with "<" escaped, so that no text from a job file can close the enclosing element."""
+        return Markup(msgspec.json.encode(value).decode().replace("<", "\\u003c"))
 
     environment = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, loader=jinja2.FunctionLoader(_part)
     )
     return environment.get_template(name).render(
-        css=_safe(style()),
-        script=_safe(_part("page.js")),
-        plotly=_safe(get_plotlyjs()),
-        summary=_data(summary),
-        specs=_data(charts),
+        css=Markup(style()),
+        script=Markup(_part("page.js")),
+        plotly=Markup(get_plotlyjs()),
+        summary=data(summary),
+        specs=data(charts),
         figures=charts,
         version=summary.version,
         label=label,
@@ -126,18 +128,6 @@ def _gap(seconds: float) -> str:
 
 def _part(name: str) -> str:
     return files(__package__).joinpath("page", name).read_text(encoding="utf-8")
-
-
-def _safe(text: str) -> Any:
-    """Mark trusted text, of this project or of a library, so that it goes into the page unescaped."""
-    from markupsafe import Markup
-
-    return Markup(text)
-
-
-def _data(value: Any) -> Any:
-    """Return JSON with "<" escaped, so that no text from a job file can close the enclosing element."""
-    return _safe(msgspec.json.encode(value).decode().replace("<", "\\u003c"))
 
 
 def _charts(found: Answer, history: History | None) -> dict[str, figures.Figure]:
@@ -169,7 +159,7 @@ def _tiles(found: Answer) -> list[Tile]:
     stalls = (check.used for check in found.acceptance if check.name == LONGEST_STALL)
     seen = [*found.stalls, *(kind.stall_seconds for kind in found.kinds)]
     longest = next(stalls, max([away_seconds(found.job), *seen]))  # one replica waits for its restart
-    returns = Tile(f"{median_of(found.catch_ups) / 60:,.1f} min", "until a restarted replica trains")
+    returns = Tile(f"{median(found.catch_ups or [0.0]) / 60:,.1f} min", "until a restarted replica trains")
     return [
         Tile(f"{mean:{form}}", f"goodput; 95% CI {low:{form}} to {high:{form}}", "effective.mean"),
         Tile(f"{longest:,.0f} s", "longest likely stall"),

@@ -6,7 +6,7 @@ A result depends only on the job and the seed, not on the machine.
 import hashlib
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, wait
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -119,30 +119,21 @@ def _here(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tup
         notes = [Path(scratch) / str(number) for number in range(len(tasks))]
         go_on = Path(scratch) / GO_ON
         go_on.touch()
+        steps, totals = [0] * len(tasks), [task.steps for task in tasks]
         with process_pool(min(jobs, len(tasks))) as pool:
             try:
-                yield from _in_pool(pool, tasks, notes, on_progress)
+                waiting = {pool.submit(run_seed, *task, notes[n]): n for n, task in enumerate(tasks)}
+                while waiting:
+                    for future in wait(waiting, LOOK_S, FIRST_COMPLETED).done:
+                        number = waiting.pop(future)
+                        steps[number] = totals[number]  # A short run may end before it has noted any.
+                        yield number, future.result()
+                    # Steps that were rolled back are committed again, and a file may just be being written.
+                    noted = map(min, map(_noted, notes), totals)
+                    steps = [max(pair) for pair in zip(steps, noted, strict=True)]
+                    on_progress(sum(steps))
             finally:
                 go_on.unlink()  # cancels the runs in progress, for which the pool waits
-
-
-def _in_pool(
-    pool: ProcessPoolExecutor, tasks: list[Task], notes: list[Path], on_progress: OnProgress
-) -> Iterator[tuple[int, SeedResult]]:
-    steps, totals = [0] * len(notes), [task.steps for task in tasks]
-    waiting: dict[Future[SeedResult], int] = {
-        pool.submit(run_seed, *task, note): number
-        for number, (task, note) in enumerate(zip(tasks, notes, strict=True))
-    }
-    while waiting:
-        for future in wait(waiting, LOOK_S, FIRST_COMPLETED).done:
-            number = waiting.pop(future)
-            steps[number] = totals[number]  # A short run may end before it has noted any.
-            yield number, future.result()
-        # Steps that were rolled back are committed again, and a file may just be being written.
-        noted = [min(_noted(note), total) for note, total in zip(notes, totals, strict=True)]
-        steps = [max(pair) for pair in zip(steps, noted, strict=True)]
-        on_progress(sum(steps))
 
 
 def _noted(note: Path) -> int:

@@ -25,11 +25,6 @@ class Spread(msgspec.Struct, frozen=True):
     low: float
     high: float
 
-    @property
-    def half(self) -> float:
-        """The larger distance from the mean to an end of the interval."""
-        return max(self.high - self.mean, self.mean - self.low)
-
 
 def percent_format(share: Spread, threshold: float) -> str:
     """Return a format with enough digits to tell ``threshold`` from the ends of the interval, and the mean

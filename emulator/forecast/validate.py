@@ -11,7 +11,7 @@ from .answer import Answer, answer
 from .capacity import Check
 from .emulated import away_seconds, early_seconds, mtbf_seconds, settings_of
 from .job import PlannedJob, changed
-from .runs import OnProgress, ResultCache, Task, carry_out
+from .runs import Task
 from .seed import SeedResult
 from .survey import Burst, survey
 
@@ -76,18 +76,3 @@ def answer_of(job: PlannedJob, checks: list[Check], results: Sequence[SeedResult
     end = 1 + job.run.seeds
     bursts = end + len(failure_kinds(job))
     return answer(job, checks, results[1:end], results[0], results[bursts:], results[end:bursts])
-
-
-def emulated(
-    job: PlannedJob,
-    checks: list[Check],
-    tasks: list[Task],
-    out: Path,
-    jobs: int,
-    engine: str,
-    on_progress: OnProgress,
-) -> tuple[Answer, list[SeedResult]]:
-    """Emulate a job that fits its machines, and return the answer and the runs: first those of the seeds,
-    and last the stress test. Raises as ``carry_out``."""
-    results = carry_out(tasks, ResultCache(out / SEEDS), jobs, engine, on_progress)
-    return answer_of(job, checks, results), [*results[1:], results[0]]

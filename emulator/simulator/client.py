@@ -33,12 +33,11 @@ class SimulatorError(Exception):
 
 
 class Simulator:
-    """Simulates histories until ``close``, with the runtime in ``sources``, by default this one."""
+    """Simulates histories until ``close``."""
 
     server: Sequence[str] = ("emulator.simulator.server",)  # a module, and its arguments
 
-    def __init__(self, sources: Path = Path(__file__).parents[2]) -> None:
-        self._sources = sources
+    def __init__(self) -> None:
         self._servers: dict[str, subprocess.Popen[bytes]] = {}
 
     def run(self, history: History, planted: Mapping[str, str] | None = None) -> Outcome:
@@ -67,7 +66,7 @@ class Simulator:
             [sys.executable, "-m", *self.server, script],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            cwd=self._sources,
+            cwd=Path(__file__).parents[2],
             env=inherited | VARIABLES,
             start_new_session=True,
         )

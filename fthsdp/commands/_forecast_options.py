@@ -4,17 +4,18 @@ import os
 import shlex
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from io import StringIO
+from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 import msgspec
 
 from emulator.forecast.job import PlannedJob
-from emulator.forecast.job_file import check_job
+from emulator.forecast.job_file import check_job, read_job
 from emulator.virtual.pool import ENGINES, LOCAL, PoolError
 from emulator.virtual.results.run_folder import is_run
 from faultinject import ScheduleError
@@ -52,9 +53,10 @@ HELP = {
 
 
 def run_options(out: str) -> Callable[[F], F]:
-    """Return a decorator that adds the options for emulated runs to a command. ``out`` is --out's default."""
+    """Return a decorator that adds the fields of ``Request`` to a command. ``out`` is --out's default."""
     path, engines = click.Path(path_type=Path), click.Choice(ENGINES)
     every = (
+        click.argument("job_file", type=path),
         click.option("--from", "folders", type=path, multiple=True, metavar="FOLDER", help=HELP["from"]),
         click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help=HELP["set"]),
         click.option("--seeds", type=int, help=HELP["seeds"]),
@@ -74,34 +76,48 @@ def run_options(out: str) -> Callable[[F], F]:
     return decorate
 
 
-def with_runs(job: PlannedJob, seeds: int | None, hours: float | None, jobs: int) -> PlannedJob:
-    """Return the job with --seeds and --hours applied. Raises UserError."""
-    if not 1 <= jobs <= MOST_PROCESSES:
-        raise UserError(f"--jobs {jobs} does not fit; write 1 to {MOST_PROCESSES}, as {os.cpu_count() or 1}")
-    if seeds is not None and seeds < 1:
-        raise UserError(f"--seeds {seeds} does not fit; write 1 or more")
-    if hours is not None and not 0 < hours < 24 * 366:
-        raise UserError(f"--hours {hours:g} does not fit; write a number above 0, as 12")
-    run = msgspec.structs.replace(job.run, seeds=seeds or job.run.seeds, hours=hours or job.run.hours)
-    job = msgspec.structs.replace(job, run=run)
-    try:
-        check_job(job)
-    except ConfigError as error:
-        raise UserError(f"with --seeds and --hours{error}") from None
-    return job
+class Request(NamedTuple):
+    """Holds the arguments that ``run_options`` adds."""
 
+    job_file: Path
+    folders: tuple[Path, ...]
+    settings: tuple[str, ...]
+    seeds: int | None
+    hours: float | None
+    jobs: int
+    engine: str
+    out: Path
+    as_json: bool
+    quiet: bool
 
-def command_line(name: str, job_file: Path, folders: Sequence[Path], settings: Sequence[str]) -> str:
-    """Return the command that builds the same job again."""
-    options = [*(("--from", str(path)) for path in folders), *(("--set", text) for text in settings)]
-    return shlex.join(["fthsdp", name, str(job_file), *(word for pair in options for word in pair)])
+    def job(self) -> PlannedJob:
+        """Read the job, and apply --seeds and --hours. Raises ConfigError and UserError."""
+        job = read_job(self.job_file, self.folders, self.settings)
+        seeds, hours, cpus = self.seeds, self.hours, os.cpu_count() or 1
+        if not 1 <= self.jobs <= MOST_PROCESSES:
+            raise UserError(f"--jobs {self.jobs} does not fit; write 1 to {MOST_PROCESSES}, as {cpus}")
+        if seeds is not None and seeds < 1:
+            raise UserError(f"--seeds {seeds} does not fit; write 1 or more")
+        if hours is not None and not 0 < hours < 24 * 366:
+            raise UserError(f"--hours {hours:g} does not fit; write a number above 0, as 12")
+        run = msgspec.structs.replace(job.run, seeds=seeds or job.run.seeds, hours=hours or job.run.hours)
+        job = msgspec.structs.replace(job, run=run)
+        try:
+            check_job(job)
+        except ConfigError as error:
+            raise UserError(f"with --seeds and --hours{error}") from None
+        return job
 
+    def command(self, name: str) -> str:
+        """Return the command that builds the same job again."""
+        options = [*(("--from", path) for path in self.folders), *(("--set", text) for text in self.settings)]
+        return shlex.join(map(str, ["fthsdp", name, self.job_file, *chain.from_iterable(options)]))
 
-def write_answer(out: Path, answer: Any, summary: str, page: str, report: str) -> None:
-    """Write ``answer`` as JSON to the file ``summary``, and ``page`` to ``report``. Raises OSError."""
-    out.mkdir(parents=True, exist_ok=True)
-    write_atomic(out / summary, msgspec.json.format(msgspec.json.encode(answer), indent=1) + b"\n")
-    write_atomic(out / report, page.encode())
+    def write(self, answer: Any, summary: str, page: str, report: str) -> None:
+        """Write ``answer`` as JSON to the file ``summary``, and ``page`` to ``report``. Raises OSError."""
+        self.out.mkdir(parents=True, exist_ok=True)
+        write_atomic(self.out / summary, msgspec.json.format(msgspec.json.encode(answer), indent=1) + b"\n")
+        write_atomic(self.out / report, page.encode())
 
 
 def tell(answer: Any, as_json: bool, show: Callable[[Any, Console], None], report: Path) -> None:

@@ -1,11 +1,10 @@
 """``fthsdp sweep``: options and output."""
 
 import shlex
-from pathlib import Path
+from typing import Any
 
 import click
 
-from emulator.forecast.job_file import read_job
 from emulator.forecast.report import check_libraries
 from emulator.forecast.runs import ResultCache, carry_out
 from emulator.forecast.sweep import Plan, axis
@@ -14,29 +13,16 @@ from emulator.forecast.terminal import ProgressBar
 from emulator.forecast.validate import SEEDS
 from ftruntime.system.command_line import OK, WRONG, UserError
 
-from ._forecast_options import command_line, folder, run_options, tell, with_runs, write_answer
+from ._forecast_options import Request, folder, run_options, tell
 
 SUMMARY, REPORT = "sweep.json", "sweep.html"
 VARY_HELP = "A setting and its values, as replicas=4,8,12. May be given again: all combinations are run."
 
 
 @click.command()
-@click.argument("job_file", type=click.Path(path_type=Path))
 @click.option("--vary", multiple=True, help=VARY_HELP)
 @run_options("sweep")
-def sweep(
-    job_file: Path,
-    vary: tuple[str, ...],
-    folders: tuple[Path, ...],
-    settings: tuple[str, ...],
-    seeds: int | None,
-    hours: float | None,
-    jobs: int,
-    engine: str,
-    out: Path,
-    as_json: bool,
-    quiet: bool,
-) -> int:
+def sweep(vary: tuple[str, ...], **options: Any) -> int:
     """Forecast a job's goodput for several settings, and find the best.
 
     Settings outside plan, shrink and run can be varied; the section is optional. What does not fit is
@@ -55,16 +41,16 @@ def sweep(
     """
     if not vary:
         raise UserError("nothing to vary; write a setting and its values, as --vary replicas=4,8,12")
-    with folder(out):
-        job = with_runs(read_job(job_file, folders, settings), seeds, hours, jobs)
+    asked = Request(**options)
+    with folder(asked.out):
+        job = asked.job()
         check_libraries()
         plan = Plan(job, [axis(job, text) for text in vary])
-        with ProgressBar(sum(task.steps for task in plan.tasks), quiet) as bar:
-            results = carry_out(plan.tasks, ResultCache(out / SEEDS), jobs, engine, bar.update)
-        swept = plan.swept(results)
-        command = command_line("sweep", job_file, folders, settings)
+        with ProgressBar(sum(task.steps for task in plan.tasks), asked.quiet) as bar:
+            kept = ResultCache(asked.out / SEEDS)
+            swept = plan.swept(carry_out(plan.tasks, kept, asked.jobs, asked.engine, bar.update))
         varied = shlex.join(word for text in vary for word in ("--vary", text))
         runs = f"--seeds {job.run.seeds} --hours {job.run.hours:g}"
-        write_answer(out, swept, SUMMARY, page(swept, f"{command} {varied} {runs}"), REPORT)
-    tell(swept, as_json, show, out / REPORT)
+        asked.write(swept, SUMMARY, page(swept, f"{asked.command('sweep')} {varied} {runs}"), REPORT)
+    tell(swept, asked.as_json, show, asked.out / REPORT)
     return OK if swept.go else WRONG

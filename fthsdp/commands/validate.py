@@ -1,6 +1,6 @@
 """``fthsdp validate``: options and output."""
 
-from pathlib import Path
+from typing import Any
 
 import click
 import msgspec
@@ -9,35 +9,23 @@ from emulator.forecast.answer import Answer, refused
 from emulator.forecast.capacity import capacity
 from emulator.forecast.gpu_loss import estimate
 from emulator.forecast.job import PlannedJob
-from emulator.forecast.job_file import read_job
 from emulator.forecast.record import reading
 from emulator.forecast.report import check_libraries, page, run_to_draw
+from emulator.forecast.runs import ResultCache, carry_out
 from emulator.forecast.seed import SeedResult, stalled_share
 from emulator.forecast.terminal import ProgressBar, not_tested, show
-from emulator.forecast.validate import emulated, tasks_of
+from emulator.forecast.validate import SEEDS, answer_of, tasks_of
 from emulator.virtual.pool import LOCAL
 from ftruntime.system.command_line import OK, WRONG
 
-from ._forecast_options import command_line, folder, run_options, say, tell, with_runs, write_answer
+from ._forecast_options import Request, folder, run_options, say, tell
 
 SUMMARY, REPORT = "summary.json", "report.html"
 
 
 @click.command()
-@click.argument("job_file", type=click.Path(path_type=Path))
 @run_options("validation")
-def validate(
-    job_file: Path,
-    folders: tuple[Path, ...],
-    settings: tuple[str, ...],
-    seeds: int | None,
-    hours: float | None,
-    jobs: int,
-    engine: str,
-    out: Path,
-    as_json: bool,
-    quiet: bool,
-) -> int:
+def validate(**options: Any) -> int:
     """Forecast a job's goodput under failures, and say GO or NO-GO. It runs no script.
 
     JOB_FILE is a YAML file, or the folder of a dry run (fthsdp run) or of a real run (fthsdp launch).
@@ -60,34 +48,32 @@ def validate(
       fthsdp validate my-job.yaml --seeds 20 --hours 24 --out my-job
       RAY_ADDRESS=auto fthsdp validate my-job.yaml --engine ray --jobs 64
     """
-    with folder(out):
-        job = with_runs(read_job(job_file, folders, settings), seeds, hours, jobs)
+    asked = Request(**options)
+    report = asked.out / REPORT
+    with folder(asked.out):
+        job = asked.job()
         if lines := reading(job):
-            click.echo("\n".join(lines), err=True) if as_json else say("\n".join(lines), out / REPORT)
+            click.echo("\n".join(lines), err=True) if asked.as_json else say("\n".join(lines), report)
         check_libraries()
-        found, runs = _answer(job, out, jobs, engine, quiet)
-        _write(found, runs, out, command_line("validate", job_file, folders, settings))
-    tell(found, as_json, show, out / REPORT)
-    if not as_json:
-        say(not_tested(found), out / REPORT)
+        found, runs = _answer(job, asked)
+        command = asked.command("validate")
+        command += f" --seeds {job.run.seeds} --hours {job.run.hours:g}" if runs else ""
+        history, which_run = run_to_draw(runs, job.run.seeds)
+        asked.write(found, SUMMARY, page(found, history, command, which_run), REPORT)
+    tell(found, asked.as_json, show, report)
+    if not asked.as_json:
+        say(not_tested(found), report)
     return OK if found.go else WRONG
 
 
-def _answer(
-    job: PlannedJob, out: Path, jobs: int, engine: str, quiet: bool
-) -> tuple[Answer, list[SeedResult]]:
+def _answer(job: PlannedJob, asked: Request) -> tuple[Answer, list[SeedResult]]:
+    """Return the answer and the runs: first those of the seeds, and last the stress test."""
     checks = capacity(job)
     if not all(check.ok for check in checks):
         return refused(job, checks), []
-    tasks = tasks_of(job, out if engine == LOCAL else None)
-    with ProgressBar(sum(task.steps for task in tasks), quiet) as bar:
-        found, runs = emulated(job, checks, tasks, out, jobs, engine, bar.update)
-    return msgspec.structs.replace(found, gpu_loss=estimate(job, stalled_share(found.lost))), runs
-
-
-def _write(found: Answer, runs: list[SeedResult], out: Path, command: str) -> None:
-    """Write the summary and the report. Raises OSError."""
-    run = found.job.run
-    command += f" --seeds {run.seeds} --hours {run.hours:g}" if runs else ""
-    history, which_run = run_to_draw(runs, run.seeds)
-    write_answer(out, found, SUMMARY, page(found, history, command, which_run), REPORT)
+    tasks = tasks_of(job, asked.out if asked.engine == LOCAL else None)
+    with ProgressBar(sum(task.steps for task in tasks), asked.quiet) as bar:
+        results = carry_out(tasks, ResultCache(asked.out / SEEDS), asked.jobs, asked.engine, bar.update)
+    found = answer_of(job, checks, results)
+    gpu_loss = estimate(job, stalled_share(found.lost))
+    return msgspec.structs.replace(found, gpu_loss=gpu_loss), [*results[1:], results[0]]

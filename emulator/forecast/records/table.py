@@ -46,29 +46,21 @@ class Table(NamedTuple):
 def text_of(path: Path) -> str:
     """Return a file's text, unpacked and decoded, with line ends and spaces normalised. Raises ScheduleError
     if it cannot be read as text."""
-    text = _decoded(_bytes_of(path), path).replace("\xa0", " ").replace("\u202f", " ")
-    text = re.sub(r"\x1b\[[\d;]*m", "", text) if "\x1b" in text else text  # colours of a terminal
-    return text if "\n" in text else text.replace("\r", "\n")
-
-
-def _bytes_of(path: Path) -> bytes:
     try:
         check_rows(raw := read_input(path, "a log of failures", MOST_LOG_MIB, _UNPACK))
     except ConfigError as error:
         raise ScheduleError(f"{path}: {error}") from None
     except lzma.LZMAError as error:
         raise ScheduleError(f"{path}: cannot be read ({error}); check the path and the file") from None
-    return raw
-
-
-def _decoded(raw: bytes, path: Path) -> str:
     if raw.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise ScheduleError(f"{path} is a workbook, not text; save the sheet as CSV")
     if raw[257:262] == b"ustar":
         raise ScheduleError(f"{path} is a tar archive; unpack it, and name the log in it")
     if "\0" in (text := decoded(raw))[:1000]:
         raise ScheduleError(f"{path} is not text; name a CSV file, or what sacct or kubectl printed")
-    return text
+    text = text.replace("\xa0", " ").replace("\u202f", " ")
+    text = re.sub(r"\x1b\[[\d;]*m", "", text) if "\x1b" in text else text  # colours of a terminal
+    return text if "\n" in text else text.replace("\r", "\n")
 
 
 def plain(name: str) -> str:

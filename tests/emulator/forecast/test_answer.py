@@ -119,9 +119,8 @@ def test_the_cost_of_a_failure_does_not_depend_on_the_number_of_failures():
 
 
 def test_fewer_failures_give_a_wider_confidence_interval():
-    halves = [
-        each_costs([50.0 * n] * runs, [n] * runs).half for runs, n in ((1, 1), (1, 4), (4, 4), (20, 100))
-    ]
+    costs = [each_costs([50.0 * n] * runs, [n] * runs) for runs, n in ((1, 1), (1, 4), (4, 4), (20, 100))]
+    halves = [max(cost.high - cost.mean, cost.mean - cost.low) for cost in costs]
     assert halves == sorted(halves, reverse=True)
     assert halves[0] > 500 and halves[1] > 50 and 0 < halves[3] < 2
 

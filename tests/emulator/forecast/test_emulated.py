@@ -11,7 +11,6 @@ from emulator.forecast.emulated import (
     moved,
     mtbf_seconds,
     settings_of,
-    shape_of,
     silent_host_seconds,
 )
 from emulator.fuzz.run import Names
@@ -41,7 +40,7 @@ def _lost(settings, faults):
 def test_two_representative_ranks_lose_the_same_time_as_all_ranks(seed):
     few = settings_of(JOB, seed)
     whole = msgspec.structs.replace(few, ranks_per_replica=JOB.ranks_per_replica, fold=False)
-    drawn = faultinject.interruptions(shape_of(JOB), seed=seed, mtbf_seconds=mtbf_seconds(JOB))
+    drawn = faultinject.interruptions(JOB.shape, seed=seed, mtbf_seconds=mtbf_seconds(JOB))
     history, stalls = _lost(few, faults_of(JOB, seed))
     full_history, full = _lost(whole, _silent_first(drawn, silent_host_seconds(JOB)))
     assert few.ranks_per_replica == RANKS and whole.ranks_per_replica == 24
@@ -69,9 +68,5 @@ def test_a_stored_run_is_replayed_with_the_settings_that_it_had(tmp_path):
     ],
 )
 def test_a_fault_is_moved_to_the_representative_of_its_rank(fault, place):
-    found = moved(fault, RANKS)
+    found = moved(fault)
     assert {name: getattr(found, name) for name in place} == place and found.at == fault.at
-
-
-def test_a_fault_stays_at_its_rank_in_a_replica_of_one_rank():
-    assert moved(Crash(rank=(3, 0), at=1.0), 1).rank == (3, 0)

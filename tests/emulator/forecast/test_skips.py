@@ -32,7 +32,7 @@ def job(tmp_path):
 
 
 def compared(job, folder):
-    ran = _Run(job, 0, steps_of(job), faults_of(job, 0), folder / "whole", Progress())
+    ran = _Run(job, 0, steps_of(job), faults_of(job, 0), folder / "whole", Progress(0, quiet=True))
     whole, short = ran.result(ran.history, ran.stalls), run_seed(job, 0)
     assert short.skipped_seconds and whole.history.strikes and not short.failures
     assert (short.steps, short.rolled_back) == (whole.steps, whole.rolled_back)
