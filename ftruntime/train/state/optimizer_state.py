@@ -19,7 +19,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.train.model.tensor_memory import inner_tensors, local
+from ftruntime.train.model.tensor_memory import bytes_of, inner_tensors, local
 
 from ._unread_moments import LazyEntry, UnreadMoments, plain_entry
 from .optimizer_cells import Cell, Cells
@@ -347,17 +347,19 @@ class OptimizerState:
             new = slot.cell.parameter >= 0 and slot.cell not in self._outlines
             if new and self._cells.params[slot.cell.parameter].grad is not None:
                 self._released.add(number)
-        if being_copied or not self._released:
+        if not self._released:
             return
         reused: set[Cell] = set()
         if is_plain_step and self._optimizers.is_adam_on_cpu:  # but not what the script or a hook has made
             reused = self._usual.keys() - self._initial.keys() - {cell for cell, _ in self._cells.items()}
+            # Nor what a checkpoint has filled.
+            shards = ((self._slots[number].cell, bytes_of(self._tensor(number))) for number in self._released)
+            reused -= {cell for cell, shard in shards if shard.numel() and shard.amax()}
         for number in sorted(self._released):
             slot = self._slots[number]
             if slot.cell in reused:
-                local(self._tensor(number)).zero_()  # a checkpoint may have filled it
                 self._cells.write({slot.cell: self._usual[slot.cell]}, {}, self._tensor)
-            else:
+            elif not being_copied:
                 slot.tensor = None
                 self.parts = []
 

@@ -172,7 +172,10 @@ def test_the_trial_step_leaves_a_frozen_weight_that_has_a_gradient(kind):
     assert torch.equal(model.bias, before)
 
 
-def test_a_first_start_allocates_the_moments_once():
+@pytest.mark.parametrize("is_being_saved", [False, True])
+def test_a_first_start_allocates_the_moments_once(monkeypatch, is_being_saved):
+    if is_being_saved:
+        monkeypatch.setattr(TorchTrainee, "apply", lambda *given: TorchTrainee.apply_in_turn(*given, bool))
     with Allocations(torch.ops.aten.zeros_like) as zeros:
         train(*six_layers(), 2)
     assert len(zeros.made) == 2 * 6 + 1, "and one gradient for the trial step"
