@@ -102,6 +102,7 @@ class Resume:
         if job.step and job.step == self._state.get("global_step") and not folder_of(trainer).exists():
             # A branch knows the best model so far, and its callbacks begin anew, as with the stock Trainer.
             vars(trainer.state).update({name: self._state.get(name) for name in (*BEST, "global_step")})
+            folder_of(trainer).mkdir(parents=True, exist_ok=True)
             write_evaluation(trainer, 0)
 
     @final_refusals()

@@ -1,10 +1,24 @@
 """Defines ``Update``, which describes an optimizer update to the script, and the script's update hooks."""
 
 from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 
-class Update(NamedTuple):
+class _UpdateFields(NamedTuple):
+    step: int
+    loss: float
+    grad_norm: float
+    lr: float
+    weight: float
+    samples: int
+    damaged: int
+    replicas: int
+    skipped: bool
+    is_main: bool
+
+
+class Update(_UpdateFields):
     """Describes one update over all replicas. Every rank gets the same values, except for ``is_main``.
 
     step:       The number of updates that the state contains afterwards.
@@ -23,29 +37,23 @@ class Update(NamedTuple):
     sums:       The sum of value x weight for each of them.
     """
 
-    step: int
-    loss: float
-    grad_norm: float
-    lr: float
-    weight: float
-    samples: int
-    damaged: int
-    replicas: int
-    skipped: bool
-    is_main: bool
-    metrics: Mapping[str, float]
-    sums: Mapping[str, float]
+    # These are no fields of the tuple, so that scripts which unpack it keep working.
+    metrics: Mapping[str, float] = MappingProxyType({})
+    sums: Mapping[str, float] = MappingProxyType({})
 
 
 def stored_update(update: Update) -> list[Any]:
     """Return ``update`` as a serialisable list, without ``is_main``, which differs by rank."""
-    return [list(update[:-3]), dict(update.metrics), dict(update.sums)]
+    return [list(update[:-1]), dict(update.metrics), dict(update.sums)]
 
 
 def loaded_update(stored: list[Any]) -> Update:
     """Rebuild an update from ``stored_update``. ``is_main`` is false, since another process applied it."""
     fields, metrics, sums = stored
-    return Update._make([*fields, False, metrics, sums])
+    update = Update(*[*fields, False])
+    update.metrics = metrics
+    update.sums = sums
+    return update
 
 
 UpdateHook = Callable[[Update], object]

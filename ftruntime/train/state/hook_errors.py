@@ -91,6 +91,8 @@ class HookErrors:
 
     def _repeat(self, hook: UpdateHook, update: Update, before: _Look) -> bool:
         """Return whether a further call of ``hook`` has left the state that other replicas have."""
+        elsewhere = update._replace(is_main=False)
+        vars(elsewhere).update(vars(update))
         self.is_repeating = True
         try:
             for _ in range(REPEATS):
@@ -98,7 +100,7 @@ class HookErrors:
                     if not self._put_back(before):
                         return False
                     checksums = self._checksums()
-                    hook(update._replace(is_main=False))
+                    hook(elsewhere)
                     return self._checksums() == checksums
             return False
         finally:

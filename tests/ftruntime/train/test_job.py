@@ -128,6 +128,7 @@ def test_a_framework_is_refused_with_the_name_that_it_lacks_and_not_by_its_numbe
 WITHOUT_LAUNCHER = {
     ("_log_history", "ftruntime.system.formats"),  # a resume reads the stored history
     ("huggingface", "ftruntime.train.model.replica_collectives"),  # and the ranks agree on what is still due
+    ("huggingface", "ftruntime.train.state.optimizers"),  # it refuses a scheduler as the job does
     ("huggingface_checks", "ftruntime.train.membership.srun"),
     ("huggingface_epochs", "ftruntime.train.feeds._sampler_shares"),  # an epoch of a sampler split by rank
     ("huggingface_epochs", "ftruntime.train.feeds.samplers"),
@@ -136,6 +137,7 @@ WITHOUT_LAUNCHER = {
     ("huggingface_resume", "ftruntime.system.formats"),
     ("huggingface_resume", "ftruntime.train.checkpoints.stored_values"),
     ("huggingface_resume", "ftruntime.train.membership.restarts"),
+    ("versions", "ftruntime.system.signatures"),
 }
 
 

@@ -46,7 +46,7 @@ def test_parameters_buffers_and_reports_are_those_of_a_plain_loop(held):
             optimizer.step()
             optimizer.zero_grad()
         assert update[:4] == pytest.approx((number + 1, loss.item(), norm.item(), rates(number)[0]), rel=1e-5)
-        assert update[4:] == (8, 8, 0, 1, False, True, {}, {})
+        assert update[4:] == (8, 8, 0, 1, False, True)
     assert_close(model.state_dict(), plain.state_dict())
     assert model[3].seen == 24, "the warm-up leaves no trace"
 
