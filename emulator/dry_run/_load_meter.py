@@ -15,8 +15,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-import msgspec
-
 from ftruntime.driver import Driver, Settings
 from ftruntime.driver.peers.links import RangeOffer
 from ftruntime.driver.peers.relay import Answer, Inquiry
@@ -25,7 +23,7 @@ from ftruntime.protocol import messages as m
 from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address
 from ftruntime.stores.messages import Announce, Publish, RankEndpoints, StoreReply, StoreRequest, Subscribe
-from ftruntime.wire import Connection, Frame, PeerIdentity, ends
+from ftruntime.wire import Connection, Frame, Handlers, PeerIdentity, ends
 from ftruntime.wire.connection import Decode
 from ftruntime.wire.frames import HEADER, Buffer
 from ftruntime.wire.handshake import Failed, Handshake, Met
@@ -35,33 +33,19 @@ from .report import FILE as REPORTS
 from .report import append_line
 from .settings import DryRunSettings
 
-
-def _tags(*kinds: type[msgspec.Struct]) -> frozenset[object]:
-    return frozenset(kind.__struct_config__.tag for kind in kinds)
-
-
-HEARTBEATS: Final = _tags(Inquiry, Answer, m.Probe, m.Waiting)
-POLLS: Final = _tags(s.Read, s.View, s.Renew, s.Renewed, Publish)
-CALLS: Final = _tags(StoreRequest, StoreReply)
-ENDPOINTS: Final = _tags(RankEndpoints)
-SUBSCRIPTIONS: Final = _tags(Subscribe)
-ANNOUNCEMENTS: Final = _tags(Announce)
+HEARTBEATS: Final = frozenset({Inquiry, Answer, m.Probe, m.Waiting})
+POLLS: Final = frozenset({s.Read, s.View, s.Renew, s.Renewed, Publish})
 # The number of these follows the size of a rank's shard, and not that of the job.
-STATE: Final = _tags(m.RangeRequest, m.RangeData, m.NotHere, RangeOffer)
-GRADIENTS: Final = _tags(m.Chunk, m.Ack, m.Tap, m.TapAck, m.Checksums)
-SHORT_ARRAY, SHORT_STRING = 0b1001, 0b101  # the bits with which msgpack begins these
+STATE: Final = frozenset({m.RangeRequest, m.RangeData, m.NotHere, RangeOffer})
+GRADIENTS: Final = frozenset({m.Chunk, m.Ack, m.Tap, m.TapAck, m.Checksums})
 FILE_EVENTS: Final = frozenset({"open", "os.listdir", "os.scandir"})
 CHECKPOINT: Final = re.compile(r"checkpoints/[^/]+/(step-\d+-[0-9a-f]+|initial)")
-OWN_FILES: Final = (
-    f"{FOLDER}/",
-    "lives/",
-    REPORTS,
-    "faults",
-    "errors",
-)  # of the dry run, and notes of a hang
+# Those of the dry run itself, and the notes of a hang.
+OWN_FILES: Final = (f"{FOLDER}/", "lives/", REPORTS, "faults", "errors")
 CHECKPOINTS: Final = ("checkpoints", "light-checkpoints")
 RUNTIME_FILES: Final = ("journals", "store", "hosts", *CHECKPOINTS)  # the script may write beside them
 MAX_FILES: Final = 1 << 20  # noted in one step, which is far beyond any bound
+Count = Callable[[Any, int], None]  # takes a message and its size in bytes
 
 
 class RankCounts:
@@ -75,70 +59,46 @@ class RankCounts:
         self._left_out = left_out
         self._has_announced = False
 
-    def peer_message(self, body: Buffer) -> None:
-        # Decoding all messages twice took a tenth of the ranks' time.
-        is_short = body[0] >> 4 == SHORT_ARRAY and body[1] >> 5 == SHORT_STRING
-        tag = str(body[2 : 2 + (body[1] & 31)], "utf-8") if is_short else _fields(body)[0]
-        if tag in self._left_out:
-            return
-        counts = self.counts
-        if tag in HEARTBEATS:
+    def peer_message(self, message: Any, size: int) -> None:
+        counts, kind = self.counts, type(message)
+        if kind in HEARTBEATS:
             counts["heartbeats"] += 1
-            counts["heartbeat_bytes"] += len(body)
-        else:  # timing decides how many endpoints share a frame, so each counts as a message
-            counts["messages"] += len(_fields(body)[1]) if tag in ENDPOINTS else 1
-            counts["message_bytes"] += len(body)
+            counts["heartbeat_bytes"] += size
+        elif kind not in self._left_out:
+            # Timing decides how many endpoints share a frame, so each counts as a message.
+            counts["messages"] += len(message.seats) if kind is RankEndpoints else 1
+            counts["message_bytes"] += size
 
-    def store_message(self, connection: MeteredConnection, body: Buffer, is_sent: bool) -> None:
-        fields = _fields(body)
-        tag = fields[2][0] if fields[0] in CALLS else fields[0]
+    def store_message(self, connection: MeteredConnection, is_sent: bool, message: Any, size: int) -> None:
+        if isinstance(message, StoreRequest | StoreReply):
+            message = message.request if isinstance(message, StoreRequest) else message.answer
         counts, is_leader = self.counts, self.address[1] == 0
-        if tag in SUBSCRIPTIONS:
+        if isinstance(message, Subscribe):
             # A starting rank publishes its endpoint again and again, until its parent has connected.
-            is_lookup = self.is_starting and fields[1:3] == [False, list(self.address)]
+            is_lookup = self.is_starting and message == Subscribe(False, self.address)
             connection.is_repeat = is_lookup and self._has_announced
             self._has_announced |= is_lookup
             counts["store_connections"] += not connection.is_repeat
-        elif is_sent and tag not in ANNOUNCEMENTS:
+        elif is_sent and not isinstance(message, Announce):
             connection.is_repeat = False
-        if connection.is_repeat or (is_leader and tag in POLLS):
+        if connection.is_repeat or (is_leader and type(message) in POLLS):
             counts["polls"] += is_sent
             return
         counts["store_requests"] += is_sent
         counts["follower_requests"] += is_sent and not is_leader
-        counts["store_bytes"] += len(body)
-
-
-def _fields(body: Buffer) -> list[Any]:
-    """Return the tag of an encoded message, and its fields."""
-    decoded = msgspec.msgpack.decode(body)
-    return decoded if isinstance(decoded, list) else [""]
+        counts["store_bytes"] += size
 
 
 class MeteredConnection(Connection):
-    """A connection that tells its ``owner`` of each message after the handshake."""
+    """A connection that tells its ``owner`` of each message that it sends after the handshake."""
 
     owner: RankCounts | None = None
-    count_sent: Callable[[Buffer], None]  # these two come with the owner
-    count_received: Callable[[Buffer], None]
+    count_sent: Count  # it comes with the owner
     is_repeat = False
-
-    @property
-    def decode(self) -> Decode:
-        return self._decode if self.owner is None else self._count_and_decode
-
-    @decode.setter
-    def decode(self, decode: Decode) -> None:
-        self._decode = decode
-
-    def _count_and_decode(self, body: Buffer) -> Any:
-        message = self._decode(body)
-        self.count_received(body)
-        return message
 
     def send(self, frame: Frame) -> None:
         if self.owner is not None:
-            self.count_sent(frame.views[0][HEADER.size :])
+            self.count_sent(frame.message, len(frame.views[0]) - HEADER.size)
         super().send(frame)
 
     def close(self) -> None:
@@ -146,6 +106,11 @@ class MeteredConnection(Connection):
             self.owner.sockets -= 1
             self.owner = None
         super().close()
+
+
+def _decode_and_count(decode: Decode, count: Count, body: Buffer) -> Any:
+    count(message := decode(body), len(body))
+    return message
 
 
 class LoadMeter:
@@ -192,17 +157,21 @@ class LoadMeter:
 
     def _met(self, me: PeerIdentity, met: Met, connection: Connection, peer: PeerIdentity) -> object:
         rank = self._ranks.get(me.position) if me.kind in ("rank", "tree") else None
-        if rank is not None and isinstance(connection, MeteredConnection):
-            connection.owner = rank
-            rank.sockets += 1
-            if peer.kind == "store":
-                connection.count_sent = partial(rank.store_message, connection, is_sent=True)
-                connection.count_received = partial(rank.store_message, connection, is_sent=False)
-                self._to_store.add(connection)
-            else:
-                connection.count_sent = connection.count_received = rank.peer_message
-                rank.counts["new_connections"] += peer.kind in ("rank", "tree")
-        return met(connection, peer)
+        if rank is None or not isinstance(connection, MeteredConnection):
+            return met(connection, peer)
+        connection.owner = rank
+        rank.sockets += 1
+        if peer.kind == "store":
+            connection.count_sent = partial(rank.store_message, connection, True)
+            received: Count = partial(rank.store_message, connection, False)
+            self._to_store.add(connection)
+        else:
+            connection.count_sent = received = rank.peer_message
+            rank.counts["new_connections"] += peer.kind in ("rank", "tree")
+        if not isinstance(handlers := met(connection, peer), Handlers):  # nobody hears its messages
+            return None
+        decode = handlers.decode or connection.decode
+        return handlers._replace(decode=partial(_decode_and_count, decode, received))
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event not in FILE_EVENTS or isinstance(arguments[0], int):

@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from ftruntime.driver import Driver
-from ftruntime.driver.peers.links import RangeOffer, decode_messages
+from ftruntime.driver.peers.links import RangeOffer
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import events as e
 from ftruntime.protocol import messages as m
@@ -18,7 +18,6 @@ from ftruntime.protocol.ids import Address
 from ftruntime.protocol.plan import Catcher
 from ftruntime.protocol.store import Cas, CasDone, Put
 from ftruntime.wire import Frame, Loop
-from ftruntime.wire.frames import HEADER
 
 from ..recognise import point_of_effect, point_of_event
 from ..shape import JobShape
@@ -195,7 +194,7 @@ class StrikingDriver(PointedDriver):
 
 def _range_bytes(frame: Frame) -> int:
     """Return the bytes of a state that ``frame`` carries or offers."""
-    message = decode_messages(frame.views[0][HEADER.size :])
+    message = frame.message
     if isinstance(message, RangeOffer):
         return message.size
     return sum(map(len, frame.views[1:])) if isinstance(message, m.RangeData) else 0

@@ -9,7 +9,7 @@ from ftruntime.driver.peers.operator import OPERATOR, OperatorReply, OperatorReq
 from ftruntime.protocol.ids import Replica
 from ftruntime.stores import RankEndpoint, StoreCallbacks, connect, where
 from ftruntime.stores.query import Connect
-from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, checked_token
+from ftruntime.wire import Connection, Dial, Frame, Handlers, Loop, PeerIdentity, checked_token
 
 SECONDS: Final = 10.0  # how long to wait for all replies
 SETTLED_S: Final = 2.0  # after this time, no further leader is expected to register its address
@@ -21,14 +21,13 @@ def tell_leader(
     """Send the request ``word`` to one leader. ``done`` receives "" if the leader accepts it, and otherwise
     the reason why it did not."""
 
-    def met(connection: Connection, who: PeerIdentity) -> None:
+    def met(connection: Connection, who: PeerIdentity) -> Handlers:
         def answered(message: OperatorReply, payload: object) -> None:
             connection.close()
             done(message.refusal)
 
-        connection.on_message = answered
-        connection.on_lost = done
         connection.send(Frame(OperatorRequest(word)))
+        return Handlers(answered, done)
 
     def failed(reason: str) -> None:
         done(f"nobody answers at {leader.endpoint}: {reason}")

@@ -10,7 +10,7 @@ from typing import Any
 
 from ftruntime.observe import Report
 from ftruntime.protocol.ids import Address
-from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, decoder
+from ftruntime.wire import Connection, Dial, Endpoint, Frame, Handlers, Loop, PeerIdentity, decoder
 
 from .messages import (
     Announce,
@@ -100,15 +100,14 @@ class EmbeddedClient:
                 self._source,
             )  # fmt: skip
 
-    def _met(self, connection: Connection, who: PeerIdentity) -> None:
+    def _met(self, connection: Connection, who: PeerIdentity) -> Handlers | None:
         if self._closed:
             connection.close()
-            return
+            return None
         if self._job_id not in ("", who.lane):
             connection.close()
             self._lost("another launcher serves it now")
-            return
-        connection.on_message, connection.on_lost = self._heard, self._lost
+            return None
         connection.lose_after(SILENT_S)
         self._connection, self._rest = connection, FIRST_REST_S
         self.up, self.reason = True, ""
@@ -118,6 +117,7 @@ class EmbeddedClient:
         for ask in self._unsent:
             connection.send(Frame(ask))
         self._unsent.clear()
+        return Handlers(self._heard, self._lost)
 
     def _lost(self, reason: str) -> None:
         self._connection, self.up, self.reason = None, False, reason

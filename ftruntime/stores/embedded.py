@@ -14,7 +14,7 @@ from ftruntime.observe import Board
 from ftruntime.observe.report import STOPPED
 from ftruntime.protocol.ids import Address
 from ftruntime.protocol.record import Reason
-from ftruntime.wire import Connection, Endpoint, Frame, Listener, Loop, PeerIdentity, Timer, decoder
+from ftruntime.wire import Connection, Endpoint, Frame, Handlers, Listener, Loop, PeerIdentity, Timer, decoder
 from ftruntime.wire.frames import MAX_BODY
 
 from .at_rest import PULSE_S, write_pulse
@@ -127,14 +127,12 @@ class EmbeddedStore:
             need.reason is not Reason.ROUTINE for need in needs
         )
 
-    def _welcome(self, connection: Connection, who: PeerIdentity) -> None:
+    def _welcome(self, connection: Connection, who: PeerIdentity) -> Handlers:
         guest = _Guest(connection, who.kind)
         self._guests[guest] = None
-        connection.payloads = 0  # no request has one
         connection.turn = TURN_BYTES
         connection.room = 2 * MAX_BODY  # a client that stops reading is dropped, and can connect again
-        connection.on_message = lambda message, _: self._heard(guest, message)
-        connection.on_lost = lambda reason: self._left(guest)
+        return Handlers(lambda message, _: self._heard(guest, message), lambda reason: self._left(guest))
 
     def _left(self, guest: _Guest) -> None:
         self._guests.pop(guest, None)

@@ -17,7 +17,17 @@ from ftruntime.stores import where as parsed
 from ftruntime.stores.messages import StatusReply, StatusRequest
 from ftruntime.system.files import read_bounded
 from ftruntime.system.formats import refusal_of_json
-from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, checked_token, decoder
+from ftruntime.wire import (
+    Connection,
+    Dial,
+    Endpoint,
+    Frame,
+    Handlers,
+    Loop,
+    PeerIdentity,
+    checked_token,
+    decoder,
+)
 
 CONNECT = "connect.json"  # in the folder of a run: where its store is, and the token; readable by its owner
 FORMAT = 1  # of that file, which has no number
@@ -119,14 +129,14 @@ def _looked(
         why.append(reason)
         loop.stop()
 
-    def met(connection: Connection, who: PeerIdentity) -> None:
+    def met(connection: Connection, who: PeerIdentity) -> Handlers:
         def answered(message: StatusReply, payload: object) -> None:
             found.append(message)
             connection.close()
             loop.stop()
 
-        connection.on_message, connection.on_lost = answered, failed
         connection.send(Frame(StatusRequest()))
+        return Handlers(answered, failed)
 
     loop.after(seconds, lambda: failed(f"no answer within {seconds:g} s"))
     Dial(loop, endpoint, token, who, decode_looked, met, failed)

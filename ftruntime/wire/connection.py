@@ -83,12 +83,12 @@ class Connection:
     room:        the most bytes to queue; beyond that the peer counts as stalled and the connection as lost
     """
 
-    def __init__(self, loop: Loop, sock: socket.socket, decode: Decode, limit: int = MAX_BODY) -> None:
+    def __init__(self, loop: Loop, sock: socket.socket, decode: Decode) -> None:
         tune(closed_in_children(sock))
-        self.loop, self.sock, self.decode, self.limit = loop, sock, decode, limit
-        self.on_message: Callable[[Any, memoryview | None], object] = _unheard
-        self.on_lost: Callable[[str], object] = _unheard
-        self.landing: Landing = _nowhere
+        self.loop, self.sock, self.decode, self.limit = loop, sock, decode, MAX_BODY
+        self.on_message: Callable[[Any, memoryview | None], object] = unheard
+        self.on_lost: Callable[[str], object] = unheard
+        self.landing: Landing = unheard
         self.open = True
         self.payloads = MAX_PAYLOAD
         self.turn, self.room = TURN, QUEUED
@@ -357,9 +357,5 @@ class Connection:
         self.queued = 0
 
 
-def _unheard(*_: object) -> None:
+def unheard(*_: object) -> None:
     """Do nothing. This is the default of a connection's callbacks."""
-
-
-def _nowhere(message: Any, size: int) -> memoryview | None:
-    return None

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from .connection import Connection, Decode
+from .connection import Connection, Decode, unheard
 from .fork import closed_in_children
 from .handshake import Failed, Handshake, Met, PeerIdentity, decode_handshake, reworded
-from .loop import READ, WRITE, Loop
+from .loop import READ, WRITE, Loop, Timer
 from .names import is_numeric, look_up
 
 BACKLOG: Final = 2048
@@ -146,10 +146,11 @@ class Dial:
         self._left: list[str] = []  # addresses that were not tried yet
         self._share = DIAL_S  # for each of them
         self._reasons: list[str] = []
-        self._timer = loop.after(DIAL_S, lambda: self._found([], f"no address within {DIAL_S:g} s"))
+        self._timer = Timer(0.0, unheard)
         if is_numeric(endpoint.host):
             self._found([endpoint.host], "")
         else:
+            self._timer = loop.after(DIAL_S, lambda: self._found([], f"no address within {DIAL_S:g} s"))
             look_up(loop, endpoint.host, endpoint.port, self._found)
 
     def _found(self, found: list[str], reason: str) -> None:
@@ -202,7 +203,6 @@ class Dial:
         if status:
             return self._fail(os.strerror(status).lower())
         self._timer.cancel()
-        self._loop.forget(self._sock)
         if self._preamble:
             with contextlib.suppress(OSError):  # the handshake reports it
                 self._sock.send(self._preamble)

@@ -8,6 +8,8 @@ straight into the memory that the receiver names.
 """
 
 import copy
+import functools
+import operator
 import struct
 from collections.abc import Callable, Sequence
 from typing import Any, Final
@@ -38,7 +40,7 @@ class Frame:
     begun:  some of it is out already: it cannot be withdrawn any more
     """
 
-    __slots__ = ("begun", "done", "lent", "size", "tag", "views")
+    __slots__ = ("begun", "done", "lent", "message", "size", "tag", "views")
 
     def __init__(
         self,
@@ -48,7 +50,7 @@ class Frame:
         done: Callable[[], object] | None = None,
         lent: bool = False,
     ) -> None:
-        body = _encode(message)
+        self.message, body = message, _encode(message)
         parts = [memoryview(part).cast("B") for part in payload if len(part)] if payload else ()
         length = sum(map(len, parts)) if parts else 0
         if len(body) > MAX_BODY or length > MAX_PAYLOAD:
@@ -67,7 +69,7 @@ class Frame:
 
 def decoder(*types: type[msgspec.Struct]) -> Callable[[Buffer], Any]:
     """Return a function that decodes one of the tagged structs ``types``, and else raises FrameError."""
-    decode = msgspec.msgpack.Decoder(_union(types)).decode
+    decode = msgspec.msgpack.Decoder(functools.reduce(operator.or_, types)).decode
 
     def read(body: Buffer) -> Any:
         try:
@@ -76,10 +78,3 @@ def decoder(*types: type[msgspec.Struct]) -> Callable[[Buffer], Any]:
             raise FrameError(f"a body that is no message: {error}") from None
 
     return read
-
-
-def _union(types: Sequence[type[msgspec.Struct]]) -> Any:
-    union: Any = types[0]
-    for kind in types[1:]:
-        union = union | kind
-    return union

@@ -25,7 +25,7 @@ from .descriptors import SocketAddress, internet_sockets, owns_connection
 from .ends import UNPROVED, Dial, Endpoint, Listener
 from .fork import closed_in_children
 from .frames import Frame, decoder
-from .handshake import PATIENCE_S, PeerIdentity
+from .handshake import PATIENCE_S, Handlers, PeerIdentity
 from .loop import READ, Loop, Timer
 from .splice import Splice
 
@@ -155,11 +155,10 @@ class Gate(Listener):
             sponsor.send(Frame(OwnerQuery(number, candidate.source)))
         self._refuse_if_unclaimed(number)
 
-    def _joined(self, sponsor: Connection, who: PeerIdentity) -> None:
-        sponsor.on_message = partial(self._replied, sponsor)
-        sponsor.on_lost = lambda reason: self._sponsors.pop(sponsor, None)
+    def _joined(self, sponsor: Connection, who: PeerIdentity) -> Handlers:
         with contextlib.suppress(OSError):  # reset already
             self._sponsors[sponsor] = sponsor.sock.getpeername()[0]
+        return Handlers(partial(self._replied, sponsor), lambda reason: self._sponsors.pop(sponsor, None))
 
     def _replied(self, sponsor: Connection, reply: OwnerReply, payload: object) -> None:
         if reply.number not in self._candidates:
@@ -231,10 +230,10 @@ class Sponsor:
             preamble=SPONSOR_BYTE,
         )  # fmt: skip
 
-    def _connected(self, connection: Connection, who: PeerIdentity) -> None:
-        connection.on_message, connection.on_lost = partial(self._asked, connection), self._lost
+    def _connected(self, connection: Connection, who: PeerIdentity) -> Handlers:
         self._connection, self.failure = connection, ""
         self._tried.set()
+        return Handlers(partial(self._asked, connection), self._lost)
 
     def _lost(self, reason: str) -> None:
         self._connection, self.failure = None, reason

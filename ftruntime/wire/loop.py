@@ -57,7 +57,7 @@ class Loop:
         self._running, self._sleeps = True, False
         self._mark = (self.now(), 0.0)  # when timers last fired, and the thread's CPU time then
         self._was_late = False
-        self.on_pause: Act = _nothing  # called when the process resumes after being stopped
+        self.on_pause: Act = lambda: None  # called when the process resumes after being stopped
         self.patience = 1.0  # multiplies the time limits of dialling and of handshakes
 
     now = staticmethod(time.monotonic)
@@ -177,7 +177,3 @@ class Loop:
             act = heapq.heappop(self._timers)[2].act
             if act is not None:
                 act()
-
-
-def _nothing() -> None:
-    """Do nothing. This is the default of ``Loop.on_pause``."""

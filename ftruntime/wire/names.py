@@ -34,9 +34,6 @@ def addresses(host: str, port: int) -> list[str]:
 def look_up(loop: Loop, host: str, port: int, done: Callable[[list[str], str], object]) -> None:
     """Call ``done`` on the loop with the addresses of ``host``, or with an empty list and the reason.
     Resolving a name may take many seconds, so it runs on a thread of its own."""
-    if is_numeric(host):
-        loop.soon(lambda: done([host], ""))
-        return
 
     def work() -> None:
         try:

@@ -39,7 +39,10 @@ class Access(NamedTuple):
 
 class StoreRequests:
     """Sends the protocol's requests to the store and passes answers and changes back. ``observer`` tracks the
-    replica's status, if that is enabled, and ``children`` are the ranks below this one in the tree."""
+    replica's status, if that is enabled, and ``children`` are the ranks below this one in the tree.
+
+    parent:  the connection to the rank above; None at the leader, and before ``open``
+    """
 
     def __init__(
         self,
@@ -59,7 +62,8 @@ class StoreRequests:
         self._own = RankEndpoint(settings.replica, settings.position, settings.life, parts.links.endpoint)
         config = settings.config
         self.children = ChildLinks(parts.loop, self._own, config.job, access.token, config.fan_out)
-        self._client: Client | None = None
+        self._client: Client | None = None  # only a leader has one
+        self.parent: ParentLink | None = None
         self._adopted: dict[Position, RankEndpoint] = {}
         self.handlers: Handlers = {f.StoreCall: self.store_call}
 
@@ -82,8 +86,13 @@ class StoreRequests:
             [child for child in below if child in running],
         )
         self.children.on_assembled = self._assembly.connected
-        self._client = self._connected()
-        self._client.announce(self._own)
+        if self._leads:
+            callbacks = StoreCallbacks(self._answered, self._watched, self._endpoints_changed)
+            self._client = self._dialled(parts.loop, callbacks)
+            self._client.announce(self._own)
+        else:
+            self.parent = ParentLink(parts.loop, self._endpoints_changed, partial(self._dialled, parts.loop))
+            self.parent.announce(self._own)
         if self._leads and settings.observe.publish_s > 0:
             parts.loop.after(settings.observe.publish_s, self._publish)
 
@@ -92,20 +101,12 @@ class StoreRequests:
         if self.parent is not None:
             self.parent.assembled()
 
-    def welcome_parent(self, connection: Connection, position: Position) -> None:
+    def welcome_parent(self, connection: Connection, position: Position) -> object:
         """Accept the connection of the rank at ``position``, if that is this rank's parent in the tree."""
         if self.parent is not None and position == self._parent_position:
-            self.parent.welcome(connection)
-        else:
-            connection.close()
-
-    def _connected(self) -> Client:
-        """Connect to the store if this rank is the leader, and to its parent in the tree otherwise."""
-        loop = self._parts.loop
-        if self._parent_position is None:
-            return self._dialled(loop, StoreCallbacks(self._answered, self._watched, self._endpoints_changed))
-        callbacks = StoreCallbacks(self._answered, None, self._endpoints_changed)
-        return ParentLink(loop, callbacks, partial(self._dialled, loop))
+            return self.parent.welcome(connection)
+        connection.close()
+        return None
 
     def _dialled(self, loop: Loop, callbacks: StoreCallbacks, of: Address | None = None) -> Client:
         token, who, source = self._access
@@ -119,9 +120,9 @@ class StoreRequests:
         """Expire the replica's lease as this rank exits, so that other replicas need not wait for it to time
         out; torchrun would not expire it. The leader may be dead, so its children send the request too. A
         leader that exits ``for_good`` also records that, so that no rollback waits for its return."""
-        if self._client is None or not self._parts.me.incarnation:
+        if not self._parts.me.incarnation:
             return
-        if self._parent_position is None:
+        if self._client is not None:
             if for_good:
                 self._client.ask(LAST_CALL - 1, s.Put(gone(self._parts.me)))
             self._client.ask(LAST_CALL, s.Expire(self._parts.me))
@@ -142,6 +143,8 @@ class StoreRequests:
 
     def close(self) -> None:
         self.children.close()
+        if self.parent is not None:
+            self.parent.close()
         if self._client is not None:
             self._client.drain(DRAIN_S)
             self._client.close()
@@ -187,7 +190,7 @@ class StoreRequests:
 
     def problem(self) -> str:
         """Return why the store or the other ranks of the replica cannot be used, or "" if they can."""
-        client = self._client.lookup if isinstance(self._client, ParentLink) else self._client
+        client = self._client if self.parent is None else self.parent.lookup
         if client is not None and (client.reason or not client.up):
             reason = client.reason or "no answer yet"
             return reworded(f"waits for the store at {self._parts.settings.store}: {reason}", reason)
@@ -196,11 +199,6 @@ class StoreRequests:
         if self._leads and (silent := sorted(self._assembly.unconnected)):
             return f"cannot join yet, no connection to {self._ranks(silent)} or to ranks that report there"
         return ""
-
-    @property
-    def parent(self) -> ParentLink | None:
-        """The connection to this rank's parent in the tree; None at the leader, and before ``open``."""
-        return self._client if isinstance(self._client, ParentLink) else None
 
     def _absent(self, positions: list[Position], seconds: float) -> None:
         if self._observer is not None:

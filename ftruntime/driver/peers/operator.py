@@ -13,7 +13,7 @@ import msgspec
 
 from ftruntime.protocol import events as e
 from ftruntime.protocol.rank import Rank
-from ftruntime.wire import Connection, Frame, decoder
+from ftruntime.wire import Connection, Frame, Handlers, decoder
 
 OPERATOR: Final = "operator"  # the kind of such a connection
 EVENTS: Final[dict[str, type[e.Event]]] = {
@@ -40,7 +40,7 @@ decode_reply = decoder(OperatorReply)
 _decode_tell = decoder(OperatorRequest)
 
 
-def attend(connection: Connection, rank: Rank, handle: Callable[[e.Event], object]) -> None:
+def attend(connection: Connection, rank: Rank, handle: Callable[[e.Event], object]) -> Handlers:
     """Serve an operator's requests on ``connection``."""
 
     def heard(message: OperatorRequest, payload: object) -> None:
@@ -49,9 +49,7 @@ def attend(connection: Connection, rank: Rank, handle: Callable[[e.Event], objec
         if not refusal:
             handle(EVENTS[message.word]())
 
-    connection.decode = _decode_tell
-    connection.on_message = heard
-    connection.on_lost = lambda reason: None
+    return Handlers(heard, decode=_decode_tell)
 
 
 def refused(rank: Rank, word: str) -> str:

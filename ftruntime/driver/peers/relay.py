@@ -15,15 +15,13 @@ from typing import Final
 
 import msgspec
 
-from ftruntime.observe import Report
 from ftruntime.observe.holdup import Group, Holdup, Survey
 from ftruntime.observe.slow_ranks import Workload
-from ftruntime.protocol import store as s
 from ftruntime.protocol.ids import Address, Position
 from ftruntime.protocol.tree import parent
 from ftruntime.stores import Client, RankEndpoint, StoreCallbacks
 from ftruntime.stores.messages import RankEndpoints
-from ftruntime.wire import Connection, Dial, Frame, Loop, PeerIdentity, Timer, decoder
+from ftruntime.wire import Connection, Dial, Frame, Handlers, Loop, PeerIdentity, Timer, decoder
 
 from .link import MATE_S
 
@@ -35,6 +33,7 @@ REPEAT_S: Final = 2.0
 REPEAT_S_PER_POSITION: Final = 0.1
 LONGEST_REPEAT_S: Final = 120.0
 Lookup = Callable[[StoreCallbacks, Address], Client]  # a client of the store that watches one rank's endpoint
+OnEndpoints = Callable[[tuple[RankEndpoint, ...]], object]
 
 
 class Inquiry(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -88,21 +87,19 @@ _decode_down = decoder(RankEndpoints, Inquiry, AbortOrder)
 
 
 class ParentLink:
-    """Stands in for the store's client (``stores.Client``) at a rank that is not the leader, and talks to its
-    parent instead.
+    """Holds the connection of a rank other than the leader to its parent, and gives ``on_endpoints`` those
+    that it relays.
 
     lookup:  the connection to the store, while this rank publishes its endpoint
     """
 
-    def __init__(self, loop: Loop, callbacks: StoreCallbacks, lookup: Lookup) -> None:
+    def __init__(self, loop: Loop, on_endpoints: OnEndpoints, lookup: Lookup) -> None:
         self._loop = loop
-        self._callbacks = callbacks
+        self._on_endpoints = on_endpoints
         self._connect = lookup
         self._connection: Connection | None = None
         self._repeat: Timer | None = None
         self._is_assembled = False
-        self.up = False
-        self.reason = ""
         self.on_inquiry: Callable[[Inquiry], object] = lambda inquiry: None
         self.on_abort_order: Callable[[AbortOrder], object] = lambda order: None
         self.lookup: Client | None = None
@@ -128,52 +125,40 @@ class ParentLink:
             self.lookup.close()
             self.lookup = None
 
-    def welcome(self, connection: Connection) -> None:
+    def welcome(self, connection: Connection) -> Handlers:
         """Accept the parent's connection, replacing any earlier one. The leader knows this rank by now."""
         self.close()
         connection.outlast(MATE_S)
-        connection.decode = _decode_down
-        connection.on_message = lambda message, _: self._relayed(message)
-        connection.on_lost = partial(self._lost, connection)
         self._connection = connection
-        self.up = True
-        self.reason = ""
         if self._is_assembled:
             self.assembled()
+        return Handlers(self._relayed, partial(self._lost, connection), _decode_down)
+
+    @property
+    def up(self) -> bool:
+        return self._connection is not None
 
     def assembled(self) -> None:
         """Tell the parent, now and after each reconnection, that this rank's subtree is connected."""
         self._is_assembled = True
-        if self._connection is not None:
-            self._connection.send(Frame(Assembled()))
+        self.answer(Assembled())
 
-    def _relayed(self, message: RankEndpoints | Inquiry | AbortOrder) -> None:
+    def _relayed(self, message: RankEndpoints | Inquiry | AbortOrder, payload: object) -> None:
         if isinstance(message, Inquiry):
             self.on_inquiry(message)
         elif isinstance(message, AbortOrder):
             self.on_abort_order(message)
         else:
-            self._callbacks.seats(message.seats)
+            self._on_endpoints(message.seats)
 
     def _lost(self, connection: Connection, reason: str) -> None:
         """Wait for the parent to dial again. If it has died, ``Links`` reports that, and the replica ends."""
         if connection is self._connection:
             self._connection = None
-            self.up = False
-            self.reason = reason
 
-    def ask(self, call: int, request: s.Request) -> None:
-        raise AssertionError("only the first rank of a replica asks the store")
-
-    def publish(self, report: Report) -> None:
-        raise AssertionError("only the first rank of a replica reports to the store")
-
-    def answer(self, answer: Answer | AbortReport) -> None:
+    def answer(self, answer: Answer | Assembled | AbortReport) -> None:
         if self._connection is not None:
             self._connection.send(Frame(answer))
-
-    def drain(self, seconds: float) -> None:
-        """Do nothing, because messages are passed to the socket at once."""
 
     def close(self) -> None:
         self._leave_store()
@@ -205,20 +190,19 @@ class ChildLinks:
             source = self._own.endpoint.host
             Dial(self._loop, child.endpoint, self._token, self._me, _decode_up, met, failed, source)
 
-    def _met(self, child: RankEndpoint, connection: Connection, who: PeerIdentity) -> None:
+    def _met(self, child: RankEndpoint, connection: Connection, who: PeerIdentity) -> Handlers | None:
         """Send a child this rank's endpoint, and the known endpoints of its subtree."""
         is_child = (who.replica, who.position, who.life) == (child.replica, child.position, child.life)
         if not is_child or self._dialled.get(child.position) is not child:
             connection.close()  # the endpoint was left in the store by an earlier run
-            return
+            return None
         self._children[child.position] = connection
         connection.outlast(MATE_S)
-        connection.on_message = lambda message, _: self._heard(child.position, message)
-        connection.on_lost = partial(self._gone, child)
         known = (one for one in self._endpoints.values() if self._towards(one.position) == child.position)
         connection.send(Frame(RankEndpoints((self._own, *known))))
+        return Handlers(partial(self._heard, child.position), partial(self._gone, child))
 
-    def _heard(self, child: Position, message: Answer | Assembled | AbortReport) -> None:
+    def _heard(self, child: Position, message: Answer | Assembled | AbortReport, payload: object) -> None:
         if isinstance(message, Answer):
             self.on_answer(child, message)
         elif isinstance(message, AbortReport):

@@ -29,7 +29,7 @@ TOKEN = b"a" * 16
 def sent_to_store(rank, *messages):
     connection = MeteredConnection.__new__(MeteredConnection)
     for message in messages:
-        rank.store_message(connection, msgspec.msgpack.encode(message), is_sent=True)
+        rank.store_message(connection, True, message, len(msgspec.msgpack.encode(message)))
 
 
 def test_a_slow_start_has_the_counts_of_a_quick_one():
@@ -38,7 +38,7 @@ def test_a_slow_start_has_the_counts_of_a_quick_one():
         for _ in range(repeats):
             sent_to_store(rank, Subscribe(False, (0, 5)), Announce(ENDPOINT))
             for message in (Inquiry("host"), RankEndpoints((ENDPOINT,) * (4 // repeats))):
-                rank.peer_message(msgspec.msgpack.encode(message))
+                rank.peer_message(message, len(msgspec.msgpack.encode(message)))
         assert [rank.counts[name] for name in ("store_connections", "store_requests", "messages")] == [
             1,
             2,

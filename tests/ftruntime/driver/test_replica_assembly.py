@@ -67,7 +67,7 @@ class Start:
 
     def add(self, position):
         def met(connection, parent):
-            self.ranks[position].welcome_parent(connection, parent.position)
+            return self.ranks[position].welcome_parent(connection, parent.position)
 
         who = PeerIdentity("rank", "job", 0, position)
         listener = Listener(self.loop, "127.0.0.1", 0, self.TOKEN, lambda: who, None, met)
