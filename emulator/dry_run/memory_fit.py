@@ -218,7 +218,8 @@ def _larger_gpus(usage: Usage) -> str:
 
 
 def _caveats(usages: Sequence[Usage], most: Usage, spare_bytes: int) -> Iterator[Caveat]:
-    late = min((usage for usage in usages if usage.late_error), key=_follows_another, default=None)
+    with_errors = (usage for usage in usages if usage.late_error)
+    late = min(with_errors, key=lambda usage: usage.blame is Blame.OTHER_RANK, default=None)
     if late is None:
         yield Caveat("coverage", most.covered or WHOLE_PROGRAM)
     else:
@@ -230,7 +231,3 @@ def _caveats(usages: Sequence[Usage], most: Usage, spare_bytes: int) -> Iterator
         yield Caveat("growth", f"memory grows by {format_bytes(growth)} a step{full * (spare_bytes > 0)}")
     if any(usage.shapes_differ for usage in usages):
         yield Caveat("shapes", "shapes differ between steps, so a longer batch may need more")
-
-
-def _follows_another(usage: Usage) -> bool:
-    return usage.blame is Blame.OTHER_RANK

@@ -169,11 +169,10 @@ class ProgressWatch:
                 continue
             self._injected.add(index)
             try:
-                rank, point, step = msgspec.structs.astuple(
-                    msgspec.json.decode(file.read_bytes(), type=Injected)
-                )
+                injected = msgspec.json.decode(file.read_bytes(), type=Injected)
             except msgspec.MsgspecError:  # an earlier launch, of an earlier release, has left it
                 continue
+            rank, point, step = msgspec.structs.astuple(injected)
             if point in OUTSIDE_STEPS:  # a process without a state does not know the job's step
                 step = self._commit.step if self._commit else 0
             replicas = replicas_hit(fault, shape)

@@ -63,12 +63,8 @@ class Task:
         finally:
             os._exit(status)  # a fork must never return into its parent's code
 
-    def send(self, number: int) -> None:
-        if self.process.poll() is None:
-            os.kill(self.process.pid, number)
-
     def kill(self) -> None:
-        self.send(signal.SIGKILL)
+        self.process.send_signal(signal.SIGKILL)
         self.process.wait(END_S)
 
     def revive(self) -> int | None:
@@ -85,7 +81,7 @@ def _forwarding_signals(task: Task, note: Callable[[], None] = lambda: None) -> 
     def forward(number: int, frame: object) -> None:
         # The child may have got the same signal, and must not take the copy for a second Ctrl-C.
         for each in INTERRUPTS if insists(number) else [signal.SIGUSR1]:
-            task.send(each)
+            task.process.send_signal(each)
         note()
 
     heard = (n for n in SIGNALS if n != signal.SIGHUP or signal.getsignal(n) is not signal.SIG_IGN)
@@ -157,13 +153,13 @@ def keep_job(dry_run: DryRunSettings, launch: Main, nodes: Callable[[], Sequence
                         _preempt(tasks, fault.seconds * dry_run.timeout_factor, watch, lambda: not stops)
                     _strike(dry_run, fault, launcher)
                 if any([node.revive() for node in others]):  # it has said why
-                    launcher.send(signal.SIGUSR1)
+                    launcher.process.send_signal(signal.SIGUSR1)
                 if breaks_hosts:
                     _repair_hosts(HostRecords(folder))
                 if why := watch.look():
                     report(folder, Stall(why))
-                    launcher.send(signal.SIGINT)
-                    launcher.send(signal.SIGTERM)  # two signals end it at once, with its nodes
+                    launcher.process.send_signal(signal.SIGINT)
+                    launcher.process.send_signal(signal.SIGTERM)  # two signals end it at once, with its nodes
                     with contextlib.suppress(subprocess.TimeoutExpired):
                         launcher.process.wait(END_S)
                     return 1
@@ -182,7 +178,7 @@ def _preempt(
 ) -> None:
     """Send the launcher SIGTERM, kill what is left of the job after ``grace_s``, and submit it again."""
     launcher = tasks[0]
-    launcher.send(signal.SIGTERM)
+    launcher.process.send_signal(signal.SIGTERM)
     latest = time.monotonic() + grace_s
     while launcher.process.poll() is None and time.monotonic() < latest:
         watch.look()

@@ -109,6 +109,13 @@ class DeviceQueue(Protocol):
         """Let the collectives of those groups wait for at least ``seconds``, which may be infinite."""
 
 
+def wait_for(*events: Any) -> None:
+    """Block until the device has passed these results of ``ComputeMemory.mark``."""
+    for event in events:
+        if event is not None:
+            event.synchronize()
+
+
 def host_pieces(memory: ComputeMemory, block: Any, after: Any) -> Iterator[Bytes]:
     """Yield ``block`` piece by piece in host memory, once the event ``after`` is over. Pieces from a GPU
     share one pinned buffer, so each is valid only until the next is requested."""

@@ -54,11 +54,6 @@ def _bfloat16_adder() -> Add:
     return add
 
 
-def blocks(pool: Pool, geometry: Geometry) -> list[Bytes]:
-    """Allocate memory for the sums of a round, one block for each bucket."""
-    return [pool.take(size) for size in geometry.buckets]
-
-
 def follows(spot: Spot, before: Spot) -> bool:
     """Whether two chunks are neighbours in memory and in the same ring step, so that they can be treated as
     one."""
@@ -87,7 +82,7 @@ class RingBytes:
         self._sums_at = geometry.members - 2  # the ring step at which a chunk becomes a sum
         self._table = layout(geometry, index)
         self.grads = [_zeros(pool, size, item) for size in geometry.buckets] if grads is None else list(grads)
-        self.sums = self.grads if geometry.members == 1 else blocks(pool, geometry)
+        self.sums = self.grads if geometry.members == 1 else list(map(pool.take, geometry.buckets))
         self._squares: _Squares = {}
 
     def measure_ahead(self, buckets: int, dtype: str) -> None:
@@ -104,20 +99,10 @@ class RingBytes:
         finally:
             _known_squares.reset(before)
 
-    def produce(self, number: int) -> Bytes:
-        """Return the local gradient bytes of outgoing chunk ``number``, for which this member is the first
-        sender in the ring."""
-        block, spot = self.sent(number)
-        return block[spot.start : spot.end]
-
     def sent(self, number: int) -> tuple[Bytes, Spot]:
         """Return the buffer that holds outgoing chunk ``number``, and the chunk's location in that buffer."""
         spot = self._table.sent[number]
         return (self.sums if spot.step else self.grads)[spot.bucket], spot
-
-    def landing(self, number: int) -> Bytes:
-        """Return the memory into which chunk ``number`` is received."""
-        return self._sum(self._table.received[number])
 
     def joined_landing(self, number: int, count: int) -> Bytes | None:
         """Return one receive buffer for ``count`` chunks starting at ``number``, or None if they are not
@@ -126,11 +111,6 @@ class RingBytes:
         if len(spots) < count or not all(map(follows, spots[1:], spots)):
             return None
         return self.sums[spots[0].bucket][spots[0].start : spots[-1].end]
-
-    def take(self, number: int) -> Bytes:
-        """Return received chunk ``number``, with this member's gradient added unless its sum is finished."""
-        self.take_all(number, 1)
-        return self.landing(number)
 
     def take_all(self, number: int, count: int) -> None:
         """Add this member's gradient in place to ``count`` received chunks starting at ``number``. Chunks
@@ -161,7 +141,7 @@ class HeldBytes:
 
     def __init__(self, pool: Pool, geometry: Geometry, index: int) -> None:
         self._table = layout(geometry, index)
-        self.sums = blocks(pool, geometry)
+        self.sums = list(map(pool.take, geometry.buckets))
 
     def landing(self, index: int) -> Bytes:
         """Return the memory into which finished chunk ``index`` is received."""
@@ -220,8 +200,3 @@ def as_floats(block: Bytes, dtype: str) -> npt.NDArray[Any]:
     if dtype == "bfloat16":
         return (block.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
     return block.view(np.dtype(dtype))
-
-
-def as_lists(blocks_of_floats: Sequence[Bytes], dtype: str) -> list[list[float]]:
-    """Return gradients or sums as lists of numbers, as an audit records them."""
-    return [as_floats(block, dtype).tolist() for block in blocks_of_floats]

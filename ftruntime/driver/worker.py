@@ -22,6 +22,13 @@ class Trainee(Protocol):
     on the training thread, except for ``state``, which a copying thread reads while nothing changes it.
 
     The same state and all-reduced gradients must give a bitwise equal update on every replica (design 3.1).
+
+    A trainee may also have these methods:
+
+    square_norm(sums):  returns this rank's share of the squared norm of the summed gradients, so that a
+                        parameter that ranks share counts only once
+    compared():         returns the name and the bytes of small parts of the state, so that a report can say
+                        in which part replicas differ
     """
 
     dtype: str
@@ -63,26 +70,6 @@ class UpdatesInParts(Protocol):
         changing each buffer of the state. That call blocks while the buffer is still to be copied."""
 
 
-@runtime_checkable
-class ComputesNorm(Protocol):
-    """An optional interface for a trainee whose ranks share parameters. It lets each shared parameter count
-    only once in the gradient norm.
-    """
-
-    def square_norm(self, sums: Sequence[Any], /) -> float:
-        """Return this rank's share of the squared norm of the summed gradients."""
-
-
-@runtime_checkable
-class ComparedInParts(Protocol):
-    """An optional interface for a trainee that splits its state into small named parts, so that a report can
-    say in which part replicas differ.
-    """
-
-    def compared(self) -> Sequence[tuple[str, Any]]:
-        """Return the name and the bytes of each part of the state that replicas compare."""
-
-
 class StateSample(NamedTuple):
     """Some bytes of a state, in one ``block``. ``places`` says where they lie in a copy of the whole state,
     for each tensor by name. ``find_write`` looks for changes that the sample can miss, and returns the name
@@ -116,13 +103,6 @@ class SavesInPart(Protocol):
     def copy_for_save(self, copy_views: Callable[[Sequence[Any]], Any], after: Any) -> Any:
         """Return a copy of the state after the device event ``after``, which its storage accepts and which is
         sliced like a whole one. ``copy_views`` copies the state's views, of which some may be left empty."""
-
-
-def compared_parts(trainee: Trainee) -> list[tuple[str, Any]]:
-    """Return the name and the bytes of each part of the state that replicas compare."""
-    if isinstance(trainee, ComparedInParts):
-        return list(trainee.compared())
-    return list(zip(trainee.names(), trainee.state(), strict=True))
 
 
 class Awaited(Protocol):

@@ -8,7 +8,7 @@ attempt has its own buffers, because transfers of the failed round may still rea
 from collections.abc import Callable, Container
 from typing import Any
 
-from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.compute_memory import ComputeMemory, wait_for
 from ftruntime.driver.ring_bytes import adder
 from ftruntime.driver.worker import Work
 
@@ -64,13 +64,10 @@ class Accumulation:
             return event
         import torch  # a device's blocks are tensors; a driver on the host runs without torch
 
-        for awaited in (kept_event, event):
-            if awaited is not None:
-                awaited.synchronize()
+        wait_for(kept_event, event)
         dtype = torch.bfloat16 if bucket in self._narrow else getattr(torch, self._dtype)
         total, addend = (self._memory.tensor(b).view(dtype) for b in (block, kept))
         total.add_(addend, alpha=float(factor()))
         added = self._memory.mark()
-        if added is not None:
-            added.synchronize()  # ``kept`` is freed next, and another stream may get its memory
+        wait_for(added)  # ``kept`` is freed next, and another stream may get its memory
         return added

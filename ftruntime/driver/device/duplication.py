@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from ftruntime.driver.compute_memory import ComputeMemory
+from ftruntime.driver.compute_memory import ComputeMemory, wait_for
 from ftruntime.driver.worker import Work
 
 
@@ -38,9 +38,7 @@ class Duplication:
         if bucket not in self._expected:
             return
         expected, expected_event = self._expected.pop(bucket)
-        for awaited in (expected_event, event):
-            if awaited is not None:
-                awaited.synchronize()
+        wait_for(expected_event, event)
         if self._equal(expected, work.grads[bucket]):
             self._ready(work, bucket, event)
         else:

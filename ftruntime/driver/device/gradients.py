@@ -8,8 +8,8 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
-from ftruntime.driver.compute_memory import SharesLoopMemory
-from ftruntime.driver.ring_bytes import as_lists
+from ftruntime.driver.compute_memory import SharesLoopMemory, wait_for
+from ftruntime.driver.ring_bytes import as_floats
 from ftruntime.driver.worker import Order, Purpose, Work
 from ftruntime.ftar.device.cuda_driver import await_driver
 from ftruntime.protocol._bucket_order import order_of
@@ -180,7 +180,7 @@ class Gradients:
         event = self._memory.mark()
 
         def note() -> None:
-            _wait_for(event)
+            wait_for(event)
             times_s.append(time.monotonic())
 
         if event is None:
@@ -279,7 +279,7 @@ class Gradients:
         event = reserve_sums(work.grads, bucket, event)
 
         def report_time(timed: Callable[[Work, float], object]) -> None:
-            _wait_for(event)
+            wait_for(event)
             finished_s = time.monotonic()
             if event is not None:  # this reads events, which could block the control thread
                 await_driver()
@@ -291,7 +291,7 @@ class Gradients:
             self._loop.call(lambda: self._report_in_order(callbacks, work, bucket, event))
 
         def check_and_report_bucket() -> None:
-            _wait_for(event)
+            wait_for(event)
             if not self.has_finite_values(bucket, work.grads[bucket]):
                 work.not_finite.add(bucket)
             report_bucket()
@@ -359,10 +359,9 @@ class Gradients:
 
     def as_lists(self, blocks: Sequence[Any]) -> list[list[float]]:
         """Return gradients or sums as lists of numbers, for an audit's journal."""
-        for event in self._events.values() if self.work else ():  # their streams may still write
-            _wait_for(event)
+        wait_for(*(self._events.values() if self.work else ()))  # their streams may still write
         fetched = enumerate(map(self._memory.fetch, blocks))
-        return [as_lists([block], self._dtype_of(bucket, block))[0] for bucket, block in fetched]
+        return [as_floats(block, self._dtype_of(bucket, block)).tolist() for bucket, block in fetched]
 
     def _forget_work(self) -> None:
         if self.work is not None and not self.computed:  # so no update reads its sums (!)
@@ -379,8 +378,3 @@ def _free_events(grads: Sequence[Any]) -> list[threading.Event]:
     if not isinstance(grads, BucketViews):
         return []
     return list(filter(None, [grads.is_free, grads.sums.is_free if grads.sums else None]))
-
-
-def _wait_for(event: Any) -> None:
-    if event is not None:
-        event.synchronize()

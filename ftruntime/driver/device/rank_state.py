@@ -23,7 +23,6 @@ from ftruntime.driver.worker import (
     Trainee,
     UpdatesInParts,
     Worker,
-    compared_parts,
 )
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Lineage, Step
@@ -251,7 +250,10 @@ class RankState:
         last_change = self.last_change  # wait for the last update, but not for later computation (!)
 
         def compute() -> None:
-            names, parts = zip(*compared_parts(self.trainee), strict=True)
+            if compared := getattr(self.trainee, "compared", None):
+                names, parts = zip(*compared(), strict=True)
+            else:
+                names, parts = tuple(self.trainee.names()), tuple(self.trainee.state())
             if on_device := getattr(self.memory, "checksums", None):
                 sums = on_device(parts, last_change)
             else:

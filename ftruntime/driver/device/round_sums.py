@@ -11,7 +11,7 @@ from itertools import starmap
 from typing import Any, Final
 
 from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder
-from ftruntime.driver.worker import ComputesNorm, Work
+from ftruntime.driver.worker import Work
 from ftruntime.ftar.device.cuda_driver import await_driver
 from ftruntime.protocol._bucket_order import order_of
 from ftruntime.protocol.geometry import Geometry
@@ -47,9 +47,7 @@ class RoundSums:
         self._gradients = gradients
         self._threads = threads
         self._add = adder(state.trainee.dtype)
-        self._norm = (
-            state.trainee.square_norm if isinstance(state.trainee, ComputesNorm) else self._plain_norm
-        )
+        self._norm = getattr(state.trainee, "square_norm", self._plain_norm)
         self.rounds: dict[Round, RingBytes | HeldBytes | ExternalRound] = {}
         self._orders: dict[Round, list[int]] = {}  # of the buckets in ``rounds``, unless they go by number
         self._prepared_norms: dict[Round, Future[Callable[[Sequence[Any]], float]]] = {}

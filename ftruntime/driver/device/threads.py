@@ -1,7 +1,8 @@
 """Creates a rank's background threads: one each for copies, norms and so on, so that none blocks another."""
 
+import contextlib
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
+from concurrent.futures import Future
 from typing import Any
 
 from ftruntime.system.threads import thread_pool
@@ -17,34 +18,28 @@ def _finished(result: object) -> Future[Any]:
 _NO_RESULT = _finished(None)  # shared, since most tasks take less time than a new future
 
 
-class InlineExecutor(Executor):
-    """Runs each task at once, on the thread that submits it."""
-
-    def submit(self, task: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        try:
-            result = task(*args, **kwargs)
-        except Exception as error:
-            failed: Future[Any] = Future()
-            failed.set_exception(error)
-            return failed
-        return _NO_RESULT if result is None else _finished(result)
-
-
 class BackgroundThread:
-    """Runs tasks in order on one thread, and passes any exception of a task to ``failed``."""
+    """Runs tasks in order on one thread, or at once if ``inline``. ``failed`` gets their exceptions."""
 
     def __init__(self, name: str, failed: Callable[[BaseException], object], inline: bool = False) -> None:
         self.inline = inline
         self._failed = failed
-        self._executor = InlineExecutor() if inline else thread_pool(1, name)
+        self._executor = None if inline else thread_pool(1, name)
 
     def __call__(self, task: Callable[[], Any]) -> Future[Any]:
+        if self._executor is not None:
+            # Once the script has ended no task starts, and an error here would replace its exit status.
+            with contextlib.suppress(RuntimeError):
+                future = self._executor.submit(task)
+                future.add_done_callback(self._report_error)
+                return future
         try:
-            future = self._executor.submit(task)
-        except RuntimeError:  # the script has ended, and an error here would replace its exit status
-            future = InlineExecutor().submit(task)
-        future.add_done_callback(self._report_error)
-        return future
+            result = task()
+        except Exception as error:
+            self._failed(error)
+            (future := Future()).set_exception(error)
+            return future
+        return _NO_RESULT if result is None else _finished(result)
 
     def _report_error(self, future: Future[Any]) -> None:
         error = None if future.cancelled() else future.exception()
@@ -52,7 +47,8 @@ class BackgroundThread:
             self._failed(error)
 
     def close(self) -> None:
-        self._executor.shutdown(wait=False, cancel_futures=True)
+        if self._executor is not None:
+            self._executor.shutdown(wait=False, cancel_futures=True)
 
 
 class DeviceThreads:

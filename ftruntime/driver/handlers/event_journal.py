@@ -160,10 +160,10 @@ class EventJournal:
         if self._samples is not None:
             self._samples.committed(plan, self._rank.member.me)
         if not self._is_whole:
-            return _nothing
+            return lambda: None
         numbers = (list(scalars), plan.divisor, plan.lr_factor)
         contributing = self._rank.member.me in plan.contributors
-        lists = self._lists(sums)
+        lists = self._device.gradients.as_lists(sums) if self._audit else []
 
         def written() -> None:
             after = (self._state.step, self._state.lineage, self._state.digest)
@@ -201,9 +201,6 @@ class EventJournal:
     def _gradient_lists(self, work: Work) -> list[list[float]]:
         return self._device.gradients.work_as_lists(work) if self._audit else []
 
-    def _lists(self, buffers: Sequence[Any]) -> list[list[float]]:
-        return self._device.gradients.as_lists(buffers) if self._audit else []
-
     def close(self) -> None:
         if self._samples is not None:
             self._samples.close()
@@ -226,7 +223,3 @@ def _open(settings: Settings) -> Journal | None:
 
 def _rows(ranges: Ranges) -> list[list[int]]:
     return [[r.stream, r.start, r.count] for r in ranges]
-
-
-def _nothing() -> None:
-    """Do nothing. This replaces the callback that writes an entry when the rank has no journal."""

@@ -34,9 +34,7 @@ class SlowRankReports:
         self._random = random.Random()  # the shared generator is the script's
         self._candidates: list[Position] = []
         self._named: list[Position] = []
-        config = parts.settings.config
-        if config.replicas == 1 and config.ranks_per_replica > 1 and config.stragglers != "ignore":
-            parts.loop.after(SAMPLE_S, self._sample)
+        parts.loop.after(SAMPLE_S, self._sample)
 
     def _sample(self) -> None:
         loop = self._parts.loop

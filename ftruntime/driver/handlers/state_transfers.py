@@ -37,11 +37,11 @@ class StateTransfers:
         self.reads = RangeReads(parts, sums)
         self._bulk_free = 0.0
         self.handlers: Handlers = {
-            f.Freeze: self.freeze,
-            f.Release: self.release,
+            f.Freeze: lambda effect: self._snapshots.freeze(effect.lineage),
+            f.Release: lambda effect: self._snapshots.release(effect.lineage),
             f.SendRange: self.send_range,
             f.Stage: self.stage,
-            f.Unstage: self.unstage,
+            f.Unstage: lambda effect: self._snapshots.unstage(effect.lineage),
             f.Restore: self.restore,
             f.InstallStaged: self.install,
             f.SaveShard: self.save_shard,
@@ -50,12 +50,6 @@ class StateTransfers:
         }
 
     # -- handed out ----------------------------------------------------------------------------
-
-    def freeze(self, effect: f.Freeze) -> None:
-        self._snapshots.freeze(effect.lineage)
-
-    def release(self, effect: f.Release) -> None:
-        self._snapshots.release(effect.lineage)
 
     def send_range(self, effect: f.SendRange) -> None:
         """Send one piece of a state snapshot to a catcher, within the bandwidth limit for catching up."""
@@ -109,9 +103,6 @@ class StateTransfers:
         assert self._arrived is not None, "a range is staged when it has arrived"
         self._parts.journal.source = "donors"
         self._snapshots.stage(effect.lineage, effect.index, self._arrived)
-
-    def unstage(self, effect: f.Unstage) -> None:
-        self._snapshots.unstage(effect.lineage)
 
     def install(self, effect: f.InstallStaged) -> None:
         """Overwrite the rank's state with the fetched or restored one, on the training thread."""

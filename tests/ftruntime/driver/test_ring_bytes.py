@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder, as_lists, square_norm
+from ftruntime.driver.ring_bytes import ITEM, HeldBytes, RingBytes, adder, square_norm
 from ftruntime.protocol import effects as f
 from ftruntime.protocol import messages as m
 from ftruntime.protocol.congestion import Tier, fresh_window
@@ -17,6 +17,16 @@ from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.ring import Ring
 from ftruntime.system.memory import Pool
+
+
+def produced(end, number):
+    block, spot = end.sent(number)
+    return block[spot.start : spot.end]
+
+
+def taken(end, number):
+    end.take_all(number, 1)
+    return end.joined_landing(number, 1)
 
 
 def reduce_all(grads, shape, add=None, dtype="float32"):
@@ -45,7 +55,7 @@ def reduce_all(grads, shape, add=None, dtype="float32"):
         if p.filled:
             data = slots[i][p.give % shape.slots]
         else:
-            data = ends[i].take(p.take) if p.take >= 0 else ends[i].produce(p.give)
+            data = taken(ends[i], p.take) if p.take >= 0 else produced(ends[i], p.give)
             if p.give < 0:
                 return
             slots[i][p.give % shape.slots] = data
@@ -67,7 +77,7 @@ def reduce_all(grads, shape, add=None, dtype="float32"):
             rings[to].sent(message.round, 0.0, out)
         else:
             if data:
-                ends[to].landing(message.seq)[:] = np.frombuffer(data, np.uint8)
+                ends[to].joined_landing(message.seq, 1)[:] = np.frombuffer(data, np.uint8)
             rings[to].handle(source, message, 0.0, out)
         carry_out(to, out)
     assert all(ring.finished for ring in rings)
@@ -145,7 +155,6 @@ def test_a_member_that_sends_zeros_does_not_change_the_sum():
 def test_the_norm_covers_all_buckets():
     blocks = [np.array([3, 0], np.float32).view(np.uint8), np.array([4], np.float32).view(np.uint8)]
     assert square_norm(blocks, "float32") == 25.0
-    assert as_lists(blocks, "float32") == [[3.0, 0.0], [4.0]]
 
 
 def test_pooled_memory_is_reused_only_when_no_view_of_it_is_left():
@@ -190,7 +199,7 @@ def test_the_last_chunks_are_summed_in_place_where_they_arrive():
     shape, pool = geometry((4096,), 2, 1024, 4), Pool()
     end = RingBytes(pool, shape, 0, [np.ones(1024, np.float32).view(np.uint8)], adder("float32"))
     used = pool.used
-    end.landing(0).view(np.float32)[:] = 2.0
-    summed = end.take(0)
+    end.joined_landing(0, 1).view(np.float32)[:] = 2.0
+    summed = taken(end, 0)
     assert set(summed.view(np.float32)) == {3.0} and np.shares_memory(summed, end.sums[0])
     assert pool.most == used
