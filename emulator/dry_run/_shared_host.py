@@ -67,10 +67,10 @@ class DialQueue:
         self._waiting.append(lambda: Dial(loop, at, token, who, decode, *ends, source))
         self._dial_next()
 
-    def _ended(self, callback: Callable[..., object], *result: object) -> None:
+    def _ended(self, callback: Callable[..., object], *result: object) -> object:
         self._room += 1
         self._dial_next()
-        callback(*result)
+        return callback(*result)
 
     def _dial_next(self) -> None:
         if self._room and self._waiting:

@@ -9,6 +9,7 @@ import queue
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from ftruntime.protocol.ids import Lineage, Round, Step
@@ -131,6 +132,7 @@ class Purpose(enum.Enum):
     RECOMPUTATION = enum.auto()  # of samples that other replicas compute too, to compare the checksums
 
 
+@dataclass(eq=False, repr=False)
 class Work:
     """Asks the training thread for a forward and backward pass of the samples ``ranges`` on state ``base``.
 
@@ -156,20 +158,14 @@ class Work:
     waited_s:      returns how long the finished pass waited for other ranks of the replica
     """
 
-    def __init__(
-        self,
-        base: Lineage,
-        step: Step,
-        ranges: tuple[SampleRange, ...],
-        round: Round,
-        grads: Sequence[Any],
-        ready: Callable[[Work, int, Any], object],
-    ) -> None:
-        self.base = base
-        self.step = step
-        self.ranges = ranges
-        self.round = round
-        self.grads = grads
+    base: Lineage
+    step: Step
+    ranges: tuple[SampleRange, ...]
+    round: Round
+    grads: Sequence[Any]
+    _report: Callable[[Work, int, Any], object]
+
+    def __post_init__(self) -> None:
         self.events: list[Any] = []
         self.corpus_digest = 0
         self.sample_digests: Sequence[object] = ()  # for the journal of an audited job
@@ -192,7 +188,6 @@ class Work:
         self._why_late = ""  # why its buckets have not left during the backward pass, if the loop knows
         self._ready_after: dict[int, Any] = {}  # the events that ``ready`` has got, by bucket
         self._early: frozenset[int] = frozenset()  # the buckets that were ready when the last pass ended
-        self._report = ready
 
     @property
     def discarded(self) -> bool:

@@ -17,6 +17,7 @@ Nor does a replica that only seems to hang, if the abort is known to spoil its s
 
 import enum
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from ftruntime.driver.peers.relay import AbortOrder, AbortReport
@@ -46,38 +47,32 @@ class Stage(enum.IntEnum):
 MOVES: Final = {Stage.WATCHING: Stage.FENCED, Stage.FENCED: Stage.ABORTED, Stage.ABORTED: Stage.SPOILT}
 
 
+@dataclass(eq=False, repr=False)
 class BlockedSave:
     """One rank's part in the abort. It runs on the control thread, and never calls CUDA there. ``end``
     carries out an exit, and records the rank that has held the replica up."""
 
-    def __init__(
-        self,
-        parts: DriverParts,
-        store: StoreRequests,
-        watchdog: Watchdog,
-        sums: ExternalSums,
-        hand_over: HandOver,
-        end: Callable[[f.Exit], object],
-    ) -> None:
-        self._parts = parts
-        self._store = store
-        self._watchdog = watchdog
-        self._sums = sums
-        self._hand_over = hand_over
-        self._end = end
-        self._state = parts.device.state
+    _parts: DriverParts
+    _store: StoreRequests
+    _watchdog: Watchdog
+    _sums: ExternalSums
+    _hand_over: HandOver
+    _end: Callable[[f.Exit], object]
+
+    def __post_init__(self) -> None:
+        self._state = self._parts.device.state
         assert self._state.queue is not None
         self._queue = self._state.queue
-        config = parts.settings.config
-        below = children(parts.settings.position, config.ranks_per_replica, config.fan_out)
+        config = self._parts.settings.config
+        below = children(self._parts.settings.position, config.ranks_per_replica, config.fan_out)
         self._reports = dict.fromkeys(below, AbortReport())
         self._reported = AbortReport()
         self._stage = Stage.WATCHING
         self._copies = 0
         self._stuck_s = 0.0
         self._is_untouched = False
-        store.children.on_abort_report = self._heard
-        parts.loop.after(TICK_S, self._tick)
+        self._store.children.on_abort_report = self._heard
+        self._parts.loop.after(TICK_S, self._tick)
 
     def _tick(self) -> None:
         """Time the copy. Also repeat the last messages, which a connection that was reset may have lost."""

@@ -8,6 +8,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Set
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from ftruntime.driver.device.external_round import ExternalRound
@@ -33,6 +34,7 @@ class SumCallbacks(NamedTuple):
     failed: Callable[[ErrorReport], object]
 
 
+@dataclass(eq=False, repr=False)
 class ExternalSums:
     """Runs each round's all-reduce on a background thread. ``make`` creates the back end, such as FTAR or
     NCCL, once the rank has registered and has a member id.
@@ -44,19 +46,13 @@ class ExternalSums:
     Called on the control thread.
     """
 
-    def __init__(
-        self,
-        loop: Loop,
-        make: Callable[[MemberId], AllReduce],
-        card_of: Callable[[MemberId], bytes | None],
-        patience: float,
-        callbacks: SumCallbacks,
-    ) -> None:
-        self._loop = loop
-        self._make = make
-        self._card_of = card_of
-        self._patience = patience
-        self._callbacks = callbacks
+    _loop: Loop
+    _make: Callable[[MemberId], AllReduce]
+    _card_of: Callable[[MemberId], bytes | None]
+    _patience: float
+    _callbacks: SumCallbacks
+
+    def __post_init__(self) -> None:
         self.card = b""
         self._back_end: AllReduce | None = None
         self._inbox: queue.SimpleQueue[tuple[Summing, ExternalRound | None] | None] = queue.SimpleQueue()
