@@ -16,9 +16,10 @@ from ftruntime.driver.peers.relay import Inquiry
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.store import Read
 from ftruntime.stores.messages import Announce, RankEndpoint, RankEndpoints, StoreRequest, Subscribe
-from ftruntime.wire import Endpoint, Listener, Loop, PeerIdentity, decoder
+from ftruntime.wire import Endpoint, Frame, Handlers, Listener, Loop, PeerIdentity, decoder
 from ftruntime.wire.ends import UNPROVED
 from tests.ftruntime.driver.namespace import namespace
+from tests.ftruntime.wire.pair import turn_until
 
 CONFIG = JobConfig(replicas=2, ranks_per_replica=512)
 ENDPOINT = RankEndpoint(0, 5, 0, Endpoint("127.0.0.1", 9))
@@ -104,11 +105,13 @@ def test_the_line_on_load_says_what_it_does_not_count():
 
 
 def test_light_ranks_never_have_more_handshakes_than_the_store_keeps():
-    loop, made, failures, decode = Loop(), [], [], decoder(Inquiry)
+    loop, made, heard, failures, decode = Loop(), [], [], [], decoder(Inquiry)
     with contextlib.ExitStack() as stack:
 
         def met(connection, who):
             made.append(stack.enter_context(contextlib.closing(connection)))
+            connection.send(Frame(Inquiry("host")))
+            return Handlers(lambda message, payload: heard.append(message))
 
         store = Listener(loop, "127.0.0.1", 0, TOKEN, lambda: WHO, decode, met)
         stack.callback(store.close)
@@ -118,6 +121,7 @@ def test_light_ranks_never_have_more_handshakes_than_the_store_keeps():
         while len(made) < 80:
             loop.turn()
             assert len(store._unproved) <= 4 and not failures
+        turn_until(loop, lambda: len(heard) == 80)
     loop.stop()
     loop.run()
 
