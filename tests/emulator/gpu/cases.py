@@ -24,7 +24,7 @@ def sum_as_several_replicas_do():
     """Give the only replica of this process buffers for sums, and a real all-reduce."""
     from ftruntime.train import start_up
 
-    start_up.is_only_replica = lambda me: False
+    start_up.takes_scales = lambda memory, config: False  # It decides only on the update in place there.
 
 
 def run_cases(names):
