@@ -12,8 +12,9 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.rank_memory import wire_bytes
 
 from ..gpu.machine import Machine
+from ..gpu.models import MAX_DEVICES
 from ..gpu.timing import work as timing
-from ..gpu.timing.recording import MAX_DEVICES, REPLAY, SYNC_STREAM
+from ..gpu.timing.recording import REPLAY, SYNC_STREAM
 
 STREAM_NUMBER: Final = 999  # beyond torch's pools of streams
 

@@ -16,10 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-import msgspec
-
 from .models import GIB, MIB, format_bytes
-from .races import History
+from .races import UNUSED, History, Past
 from .streams import Clock, Stream
 
 if TYPE_CHECKING:
@@ -31,13 +29,7 @@ SMALL_SEGMENT, MEDIUM_SEGMENT = 2 * MIB, 20 * MIB
 MAX_EXPANDABLE_BYTES = 256 * GIB  # of one segment, so that a process does not run out of addresses
 MAP_NORESERVE = 0x4000
 Pool: TypeAlias = tuple[Stream, int, bool]  # stream, pool of a CUDA graph or 0, for small blocks
-
-
-class Use(msgspec.Struct, gc=False):
-    """Holds an allocation's size and purpose. It is kept after the free, for the report on peak memory."""
-
-    size: int
-    purpose: str
+Gap: TypeAlias = tuple[int, int, Past]  # the size and the address of free memory
 
 
 class Span(NamedTuple):
@@ -49,10 +41,11 @@ class Span(NamedTuple):
     stored_bytes: int
 
 
-class Block(msgspec.Struct, eq=False, gc=False):
-    """Describes one part of a segment of GPU memory, which is either free or holds one allocation.
+class Block(History):
+    """Describes one allocation. ``size`` includes what is added to the requested bytes.
 
-    requested:   bytes that were asked for; 0 while it is free
+    gaps:        those of the pool to which it returns
+    purpose:     for the report on peak memory
     has_values:  whether it holds data, or only counts as used memory; None until its first kernel
     constant:    the value that comparisons assume for every element, if the block holds no data
     invented:    it holds placeholders from a skipped operation, so bad values are not the program's fault
@@ -61,20 +54,16 @@ class Block(msgspec.Struct, eq=False, gc=False):
     missed_writes: the skipped writes that neither its values nor its tracked elements reflect
     """
 
-    address: int
     size: int
-    pool: Pool
-    history: History = msgspec.field(default_factory=History)
-    previous: Block | None = None
-    next: Block | None = None
-    requested: int = 0
+    gaps: list[Gap]
+    purpose: str
     has_values: bool | None = None
     constant: float | None = None
     written: bool = False
     invented: bool = False
     recorded_streams: tuple[Stream, ...] = ()
     dtype: torch.dtype | None = None
-    spans: list[Span] = []
+    spans: list[Span] = []  # noqa: RUF012  (msgspec copies it)
     missed_writes: int = 0
 
     def span_at(self, address: int) -> Span:
@@ -122,9 +111,11 @@ class Allocator:
         self.step_peak_bytes = 0  # of allocated memory, since a dry run has last reset it
         self.kept_bytes = 0  # the peak of reserved memory, which the machine resets after the first step
         self.refused_bytes = 0  # what would have been allocated in all, if the last failure had succeeded
-        self.uses: dict[int, Use] = {}  # by address
-        self._at_peak: list[Use] | None = None  # None while nothing has been freed since the peak
-        self._free: defaultdict[Pool, list[tuple[int, int, Block]]] = defaultdict(list)
+        self.blocks: dict[int, Block] = {}  # by address
+        self._at_peak: list[Block] | None = None  # None while nothing has been freed since the peak
+        self._gaps: defaultdict[Pool, list[Gap]] = defaultdict(list)  # sorted
+        self._gap_from: dict[int, Gap] = {}
+        self._gap_until: dict[int, Gap] = {}
         self._segments: dict[int, mmap.mmap] = {}
         self._unused: defaultdict[int, list[int]] = defaultdict(list)  # addresses of released segments
         self._pages: set[int] = set()  # addresses of the reserved pages of expandable segments
@@ -136,25 +127,28 @@ class Allocator:
         if allocated.current + size > self.limit_bytes:
             raise self._out_of_memory(size)
         pool = stream, graph_pool, size <= SMALL_BYTES
-        free = self._free[pool]
-        index = bisect_left(free, (size,))
+        gaps = self._gaps[pool]
+        index = bisect_left(gaps, (size,))
         if self.expandable:
-            if index == len(free):
+            if index == len(gaps):
                 self._add_expandable_segment(size, pool)
-            self._reserve_pages(free[index][2], size)
-        block = free.pop(index)[2] if index < len(free) else self._new_segment(size, pool)
+            self._reserve_pages(gaps[index][1], size, pool)
+        if index < len(gaps):
+            room, address, past = gaps.pop(index)
+            del self._gap_from[address], self._gap_until[address + room]
+        else:
+            room, address, past = self._new_segment(size)
         # As in torch, a large block keeps a remainder that only the pool of small blocks could use.
-        kept_bytes = 0 if size <= SMALL_BYTES or self.expandable else SMALL_BYTES
-        if block.size - size > kept_bytes:
-            self._split(block, size)
-        block.requested = requested
-        block.has_values = block.constant = block.dtype = None
-        block.written = block.invented = False
-        block.spans, block.missed_writes = [], 0
-        allocated.add(block.size)
+        if room - size > (0 if size <= SMALL_BYTES or self.expandable else SMALL_BYTES):
+            self._add_gap(gaps, room - size, address + size, past)
+        else:
+            size = room
+        safe_stream = None if past.others else stream
+        block = Block(address, requested, stream, past, safe_stream, [], {}, size, gaps, purpose)
+        self.blocks[address] = block
+        allocated.add(size)
         self.requested.add(requested)
         self.count.add(1)
-        self.uses[block.address] = Use(block.size, purpose)
         if allocated.current > self.step_peak_bytes:
             self.step_peak_bytes = allocated.current
             if allocated.current > self.peak_bytes:
@@ -166,58 +160,69 @@ class Allocator:
         """Give a block back to its stream's pool, and merge it with its free neighbours. ``awaited`` is the
         work for which ``record_stream`` has held it back."""
         if self._at_peak is None:
-            self._at_peak = list(self.uses.values())
-        del self.uses[block.address]
-        self.allocated.current -= block.size
+            self._at_peak = list(self.blocks.values())
+        start, size, gaps, past = block.address, block.size, block.gaps, block.free(awaited)
+        end = start + size
+        del self.blocks[start]
+        self.allocated.current -= size
         self.requested.current -= block.requested
         self.count.current -= 1
-        block.history.free(block.address, block.address + block.requested, awaited)
-        block.requested, block.recorded_streams = 0, ()
-        free = self._free[block.pool]
-        if (other := block.previous) is not None and not other.requested:
-            del free[bisect_left(free, (other.size, other.address))]
-            block = _merge(other, block)
-        if (other := block.next) is not None and not other.requested:
-            del free[bisect_left(free, (other.size, other.address))]
-            block = _merge(block, other)
-        insort(free, (block.size, block.address, block))
+        if start in self._gap_until and start not in self._segments:
+            _, start, before = gap = self._gap_until.pop(start)
+            del gaps[bisect_left(gaps, gap)]
+            past = before.merged(past)
+        if end in self._gap_from and end not in self._segments:
+            room, _, after = gap = self._gap_from.pop(end)
+            del gaps[bisect_left(gaps, gap)]
+            end, past = end + room, past.merged(after)
+        self._add_gap(gaps, end - start, start, past)
+
+    def _add_gap(self, gaps: list[Gap], size: int, address: int, past: Past) -> None:
+        gap = self._gap_from[address] = self._gap_until[address + size] = size, address, past
+        insort(gaps, gap)
 
     def peak_by_purpose(self) -> dict[str, int]:
         """Return the peak memory in bytes, broken down by purpose (such as parameters), largest first."""
         sizes = Counter[str]()
-        for use in self._at_peak or self.uses.values():
-            sizes[use.purpose] += use.size
+        for block in self._at_peak or self.blocks.values():
+            sizes[block.purpose] += block.size
         return dict(sizes.most_common())
 
     def empty_cache(self) -> None:
         """Release free segments, or the free pages of expandable segments. CUDA graphs keep their memory."""
-        blocks = [block for pool, free in self._free.items() if not pool[1] for *_, block in free]
-        if self.expandable:
-            self._release_pages(blocks)
-            return
-        whole = [block for block in blocks if block.previous is None and block.next is None]
-        if whole:
+        free = [(pool, gap) for pool, gaps in self._gaps.items() if not pool[1] for gap in gaps]
+        if not self.expandable:
+            free = [(pool, gap) for pool, gap in free if len(self._segments.get(gap[1], b"")) == gap[0]]
+        if free or self.expandable:
             self._synchronize()
-        for block in whole:
-            self._free[block.pool].remove((block.size, block.address, block))
-            self._segments[block.address].madvise(mmap.MADV_DONTNEED)
-            self._unused[block.size].append(block.address)
-            self.reserved.current -= block.size
+        for pool, gap in free:
+            size, address, _ = gap
+            if self.expandable:
+                page = _page_bytes(pool)
+                inside = range(_round_up(address, page), address + size - page + 1, page)
+                pages = self._pages.intersection(inside)
+                self._pages -= pages
+                self.reserved.current -= page * len(pages)
+            else:
+                self._gaps[pool].remove(gap)
+                del self._gap_from[address], self._gap_until[address + size]
+                self._segments[address].madvise(mmap.MADV_DONTNEED)
+                self._unused[size].append(address)
+                self.reserved.current -= size
 
-    def _new_segment(self, size: int, pool: Pool) -> Block:
+    def _new_segment(self, size: int) -> Gap:
         segment = MEDIUM_SEGMENT if SMALL_BYTES < size < MEDIUM_BYTES else _round_up(size, SMALL_SEGMENT)
-        if self.reserved.current + segment > self.limit_bytes:
+        self._reserve(size, lambda: segment)
+        return segment, self._unused[segment].pop() if self._unused[segment] else self._map(segment), UNUSED
+
+    def _reserve(self, size: int, lacking_bytes: Callable[[], int]) -> None:
+        """Reserve what is lacking for a block of ``size`` bytes. Raises MemoryError."""
+        if self.reserved.current + lacking_bytes() > self.limit_bytes:
             self.retries += 1
             self.empty_cache()
-            if self.reserved.current + segment > self.limit_bytes:
+            if self.reserved.current + lacking_bytes() > self.limit_bytes:
                 raise self._out_of_memory(size)
-        self._reserve(segment)
-        if self._unused[segment]:
-            return Block(self._unused[segment].pop(), segment, pool)
-        return Block(self._map(segment), segment, pool)
-
-    def _reserve(self, size: int) -> None:
-        self.reserved.add(size)
+        self.reserved.add(lacking_bytes())
         self.peak_reserved_bytes = max(self.peak_reserved_bytes, self.reserved.current)
         self.kept_bytes = max(self.kept_bytes, self.reserved.current)
 
@@ -232,41 +237,15 @@ class Allocator:
         """Add an expandable segment to ``pool`` as its largest free block, which best fit chooses last."""
         page = _page_bytes(pool)
         segment = _round_up(max(size, min(2 * self.limit_bytes, MAX_EXPANDABLE_BYTES)), page)
-        address = _round_up(self._map(segment + page), page)
-        self._free[pool].append((segment, address, Block(address, segment, pool)))
+        self._add_gap(self._gaps[pool], segment, _round_up(self._map(segment + page), page), UNUSED)
 
-    def _reserve_pages(self, block: Block, size: int) -> None:
-        """Reserve the pages under the first ``size`` bytes of a free block. Raises MemoryError."""
-        page = _page_bytes(block.pool)
-        pages = range(block.address // page * page, block.address + size, page)
-        if self._pages.issuperset(pages) and self.reserved.current <= self.limit_bytes:
-            return
-        needed = set(pages)
-        if self.reserved.current + page * len(needed - self._pages) > self.limit_bytes:
-            self.retries += 1
-            self.empty_cache()
-        new_bytes = page * len(needed - self._pages)
-        if self.reserved.current + new_bytes > self.limit_bytes:
-            raise self._out_of_memory(size)
-        self._reserve(new_bytes)
-        self._pages |= needed
-
-    def _release_pages(self, blocks: list[Block]) -> None:
-        self._synchronize()
-        for block in blocks:
-            page = _page_bytes(block.pool)
-            inside = range(_round_up(block.address, page), block.address + block.size - page + 1, page)
-            released = self._pages.intersection(inside)
-            self._pages -= released
-            self.reserved.current -= page * len(released)
-
-    def _split(self, block: Block, size: int) -> None:
-        history = History(block.history.freed.copy())
-        rest = Block(block.address + size, block.size - size, block.pool, history, block, block.next)
-        if block.next is not None:
-            block.next.previous = rest
-        block.size, block.next = size, rest
-        insort(self._free[block.pool], (rest.size, rest.address, rest))
+    def _reserve_pages(self, address: int, size: int, pool: Pool) -> None:
+        """Reserve the pages under the first ``size`` bytes of a gap. Raises MemoryError."""
+        page = _page_bytes(pool)
+        pages = range(address // page * page, address + size, page)
+        if not self._pages.issuperset(pages) or self.reserved.current > self.limit_bytes:
+            self._reserve(size, lambda: page * len(set(pages) - self._pages))
+            self._pages.update(pages)
 
     def _out_of_memory(self, size: int) -> MemoryError:
         self.failures += 1
@@ -276,14 +255,6 @@ class Allocator:
             f"Tried to allocate {format_bytes(size)}. Of {format_bytes(self.limit_bytes)}, "
             f"{format_bytes(self.allocated.current)} are allocated and {format_bytes(cached)} more reserved."
         )
-
-
-def _merge(left: Block, right: Block) -> Block:
-    left.size, left.next = left.size + right.size, right.next
-    left.history.inherit(right.history)
-    if right.next is not None:
-        right.next.previous = left
-    return left
 
 
 def _page_bytes(pool: Pool) -> int:

@@ -25,27 +25,31 @@ class Call(msgspec.Struct, gc=False):
 
 
 def signature(
-    args: Sequence[Any], kwargs: dict[str, Any], with_floats: bool
-) -> tuple[tuple[Any, ...], list[Tensor]]:
-    """Return a cache key with all that the shapes of a call's results depend on, and its tensors in order."""
+    args: Sequence[Any], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], list[Tensor], list[float]]:
+    """Return a cache key for a call, and what the key leaves open: its tensors and its floats, in order."""
     key: list[Any] = [get_default_dtype(), *kwargs]
     tensors: list[Tensor] = []
-    _describe((*args, *kwargs.values()) if kwargs else args, with_floats, key, tensors)
-    return tuple(key), tensors
+    floats: list[float] = []
+    _describe((*args, *kwargs.values()) if kwargs else args, key, tensors, floats)
+    return tuple(key), tensors, floats
 
 
-def _describe(values: Iterable[Any], with_floats: bool, key: list[Any], tensors: list[Tensor]) -> None:
+def _describe(values: Iterable[Any], key: list[Any], tensors: list[Tensor], floats: list[float]) -> None:
     for value in values:
         if (kind := type(value)) is Tensor or issubclass(kind, Tensor):
             key += value.shape, value.stride(), value.dtype, value.get_device()
             tensors.append(value)
+        elif kind is float:
+            key.append(kind)
+            floats.append(value)
         elif kind is not list:
-            key += kind, None if kind is Generator or (kind is float and not with_floats) else value
+            key += kind, None if kind is Generator else value
         elif value and type(value[0]) is int:  # sizes or dimensions
             key.append((*value, *map(type, value)))
         else:
             key += kind, len(value)
-            _describe(value, with_floats, key, tensors)
+            _describe(value, key, tensors, floats)
 
 
 def _moved(device: str, convert: Callable[[Tensor], Tensor], values: Iterable[Any]) -> list[Any]:
@@ -73,6 +77,10 @@ def leaves(value: Any) -> list[Any]:
     if isinstance(value, (tuple, list)):
         return [leaf for item in value for leaf in leaves(item)]
     return [value]
+
+
+def tensors_in(*values: Any) -> list[Tensor]:
+    return [leaf for leaf in leaves(values) if isinstance(leaf, Tensor)]
 
 
 def map_tensors(convert: Callable[[Tensor], Any], value: Any) -> Any:

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.fx import Graph, GraphModule, Node
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from .calls import leaves, map_tensors
+from .calls import map_tensors, tensors_in
 from .compiled_indices import writes
 from .placeholders import is_inexact
 
@@ -77,7 +77,7 @@ class Prelude:
 
 
 def _tensors(node: Node) -> list[Tensor]:
-    return [leaf for leaf in leaves([node.meta.get("example_value")]) if isinstance(leaf, Tensor)]
+    return tensors_in(node.meta.get("example_value"))
 
 
 def _memories(node: Node) -> set[StorageWeakRef]:

@@ -29,7 +29,7 @@ class _ForeignOperators:
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._library = torch.library.Library("_", "IMPL")
-        self._libraries: dict[str, torch.library.Library] = {}
+        self._libraries = cache(partial(torch.library.Library, kind="IMPL"))
         self._kernel = cache(partial(Kernel, machine))
         self._files = torch.ops.loaded_libraries
         self._loaded = 0
@@ -61,11 +61,8 @@ class _ForeignOperators:
 
     def _replace(self, namespace: str, name: str) -> None:
         op = operator_named(namespace, name)
-        if namespace not in self._libraries:
-            self._libraries[namespace] = torch.library.Library(namespace, "IMPL")
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
-            self._libraries[namespace].impl(name, partial(self.call, op), "CUDA", allow_override=True)
+        with warnings.catch_warnings(action="ignore"):
+            self._libraries(namespace).impl(name, partial(self.call, op), "CUDA", allow_override=True)
 
 
 def _with_cuda_kernel() -> list[str]:

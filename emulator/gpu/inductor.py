@@ -19,7 +19,7 @@ from torch.fx import GraphModule
 from ftruntime.compat.traced_sizes import traced_size
 
 from .block_masks import visited_share
-from .calls import leaves
+from .calls import tensors_in
 from .compiled_indices import check_lookups, count_tokens, lookups
 from .compiled_integers import Prelude
 from .cuda_module import replace
@@ -112,8 +112,7 @@ def _watching_indices(
 
 def _tensors(graph: GraphModule) -> list[Tensor]:
     nodes = (node for part in graph.modules() if isinstance(part, GraphModule) for node in part.graph.nodes)
-    values = leaves([node.meta.get("example_value") for node in nodes])
-    return [value for value in values if isinstance(value, Tensor)]
+    return tensors_in([node.meta.get("example_value") for node in nodes])
 
 
 def _has_values(machine: Machine, tensor: Tensor) -> bool:

@@ -23,8 +23,8 @@ from torch import Tensor
 from torch._C import DisableTorchFunction
 from torch.utils.flop_counter import flop_registry
 
-from . import placeholders, refusals, repeats, tracking, workloads
-from .calls import Call, leaves, map_tensors, signature
+from . import placeholders, refusals, tracking, workloads
+from .calls import Call, leaves, map_tensors, signature, tensors_in
 from .cpu_kernels import cpu_kernel, meta_kernel
 from .layouts import Layout, layout_of
 from .machine import (
@@ -39,10 +39,11 @@ from .machine import (
     mark_invented,
     shared_view,
 )
+from .models import MAX_DEVICES
 from .origins import Caller
 from .places import program_place
+from .repeats import CALL_BYTES, MEMORY
 from .streams import Action, Stream
-from .timing.recording import MAX_DEVICES
 from .timing.work import Work
 
 MAX_SIGNATURES = 2048  # cached for each operator
@@ -59,46 +60,29 @@ MOST_EXPERTS = 1024  # A wider choice is one among words or classes.
 NUMBERS = (bool, int, float, complex)
 _HAS_VALUES = attrgetter("has_values")
 _IS_EXACT = attrgetter("exact")
+_ADDRESS = attrgetter("address")
 
 
-class Shapes(msgspec.Struct):
-    """Holds what an operator's meta kernel says about a call.
+class Plan(msgspec.Struct, eq=False):
+    """Holds what all calls with one signature have in common. Positions count the tensors of a call.
 
+    device:       its number, or -1 for the current GPU
+    apart:        a written and a read tensor that must not overlap, and whether they may be the same
+    needs_values: whether only running the call shows the shapes of its results
+
+    The rest is known once the meta kernel has accepted the call, and until then ``work`` is None.
+
+    work:         for the timing model
+    model_flops:  for MFU
     result:       with meta tensors, or None if the operator returns its own arguments
     made:         the tensors of ``result``, on the GPU
     resized:      the position and the new shape of each ``out`` argument that has another
     layouts:      of the call's tensors, and then of ``made``
     uses:         of the tensors that are read, and then of those that are written or made
-    work:         for the timing model
-    model_flops:  for MFU
-    has_variants: whether torch's settings, such as TF32, can change the kind of ``work``
-    is_flat:      whether ``result`` holds nothing but ``made``
     has_indices:  whether the kernel asserts that an argument is in a range
     is_plain:     whether the call needs no action if its results have no values
+    is_bound:     whether its floats and the addresses of its tensors say all about its computation
     may_repeat:   whether it is small, and its results follow from its arguments alone (``repeats.py``)
-    """
-
-    result: Any
-    made: list[Layout]
-    resized: list[tuple[int, torch.Size]]
-    layouts: list[Layout]
-    uses: list[Use]
-    work: Work
-    model_flops: int
-    has_variants: bool
-    is_flat: bool
-    has_indices: bool = False
-    is_plain: bool = False
-    may_repeat: bool = False
-
-
-class Plan(msgspec.Struct):
-    """Holds what all calls with one signature have in common. Positions count the tensors of a call.
-
-    device:        its number, or -1 for the current GPU
-    apart:         a written and a read tensor that must not overlap, and whether they may be the same
-    needs_values:  whether only running the call shows the shapes of its results
-    shapes:        None until the meta kernel has accepted the call
     """
 
     device: int
@@ -106,7 +90,20 @@ class Plan(msgspec.Struct):
     written: list[int]
     apart: list[tuple[int, int, bool]]
     needs_values: bool
-    shapes: Shapes | None = None
+    work: Work | None = None
+    model_flops: int = 0
+    result: Any = None
+    made: list[Layout] = []
+    resized: list[tuple[int, torch.Size]] = []
+    layouts: list[Layout] = []
+    uses: list[Use] = []
+    has_indices: bool = False
+    is_plain: bool = False
+    is_bound: bool = False
+    may_repeat: bool = False
+
+    def divide(self, tensors: list[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
+        return [tensors[at] for at in self.read], [tensors[at] for at in self.written]
 
 
 class Kernel:
@@ -139,32 +136,35 @@ class Kernel:
         self._chooses = self._name in CHOOSES and not self._foreign
         self._key_guard = key_guard()
         self._plans: dict[Any, Plan] = {}
+        self._computations: dict[Any, Action] = {}
 
     def run(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        machine, call = self._machine, Call(args, kwargs)
+        machine = self._machine
         # ``_key_guard`` is slow, and is needed only around other operators. Most calls run none.
         with machine.lock, DisableTorchFunction():
-            key, tensors = signature(args, kwargs, self._with_floats)
+            key, tensors, floats = signature(args, kwargs)
+            if self._with_floats:
+                key += (*floats,)
             if (plan := self._plans.get(key)) is None:
                 with PlainTorch():
                     usual = self._usual(args)
                 if usual is not args:
                     return self.run(usual, kwargs)
-                plan = self._new_plan(key, call)
-            stream = machine.backend.current_stream(plan.device)
+                plan = self._new_plan(key, Call(args, kwargs))
+            call = Call(args, kwargs)
             if self._checks_numbers:
                 refusals.check_numbers(self._name, self._named(call))
             for target, source, same_is_safe in plan.apart:
                 refusals.check_overlap(tensors[target], tensors[source], same_is_safe)
-            if (shapes := plan.shapes) is None:
+            if plan.work is None:
                 with PlainTorch():
-                    if (shapes := self._find_shapes(plan, call, tensors)) is None:
-                        result = self._run_at_once(call, stream)
-            if shapes is not None:
+                    if not self._complete(plan, call, tensors):
+                        result = self._run_at_once(call, tensors, plan)
+            if (work := plan.work) is not None:
                 if (outer := machine.caller) is None:
                     machine.caller = Caller(frame := sys._getframe(1), program_place(frame))
                 try:
-                    result = self._launch(call, tensors, plan, shapes, stream)
+                    result = self._launch(call, tensors, floats, plan, work)
                 finally:
                     machine.caller = outer
         return self._returned(self._named(call) if self._has_out else args) if self._returned else result
@@ -183,67 +183,78 @@ class Kernel:
     def _named(self, call: Call) -> dict[str, Any]:
         return dict(zip(self._names, call.args, strict=False), **call.kwargs)
 
-    def _launch(self, call: Call, tensors: list[Tensor], plan: Plan, shapes: Shapes, stream: Stream) -> Any:
-        machine, given = self._machine, len(tensors)
-        if shapes.resized:
-            with self._key_guard:
-                _resize(tensors, plan, shapes)
-        for layout in shapes.made:
-            tensors.append(layout.empty())
-        if type(result := shapes.result) is Tensor:
-            result = tensors[given]
+    def _launch(self, call: Call, tensors: list[Tensor], floats: list[float], plan: Plan, work: Work) -> Any:
+        machine, result = self._machine, plan.result
+        stream = machine.backend.current_stream(plan.device)
+        if type(result) is Tensor:
+            tensors.append(result := plan.made[0].empty())
         elif result is not None:
-            result = _replaced(result, iter(tensors[given:]))
-        accesses = machine.accesses(tensors, shapes.uses)
-        outputs = accesses[len(plan.read) :]
-        if (work := shapes.work).flops:  # A CUDA graph adds its operations to the machine's at each replay.
+            tensors += (made := list(map(Layout.empty, plan.made)))
+            result = _replaced(result, iter(made))
+        if plan.resized:
+            with self._key_guard:
+                _resize(tensors, plan)
+        accesses = machine.accesses(tensors, plan.uses)
+        if work.flops:  # A CUDA graph adds its operations to the machine's at each replay.
             (machine.capturing(stream) or machine).flops += work.flops
-        if shapes.has_variants:
             work = workloads.as_configured(work, machine.model)
+        machine.count_flops(plan.model_flops)
         is_followed = machine.tracks_elements and tracking.is_wanted(machine, accesses)
-        if shapes.is_plain and not (is_followed or any(map(_HAS_VALUES, outputs))):
-            self._skip(call, outputs)
-            machine.count_flops(shapes.model_flops)
-            machine.enqueue(self._name, stream, accesses, work)
-            return result
+        if plan.is_plain and not is_followed:
+            for output in accesses[len(plan.read) :]:
+                if (block := output.block) is None or block.has_values or block.spans:
+                    break
+            else:
+                machine.skip(self._name)
+                machine.enqueue(self._name, stream, accesses, work)
+                return result
         with self._key_guard:
             computable = self._is_computable and all(map(_HAS_VALUES, accesses))
-            actions = [*self._index_checks(call)] if shapes.has_indices else []
+            actions = [*self._index_checks(call)] if plan.has_indices else []
             if self._chooses and self._routes(self._named(call), accesses):
                 machine.skipped += 1
                 actions.append(self._route(self._named(call), accesses))
             elif computable:
-                is_repeated = shapes.may_repeat and not all(map(_IS_EXACT, accesses[:given]))
-                actions.append(self._computation(call, tensors, shapes, result, stream, is_repeated))
+                machine.computed += 1
+                is_repeated = plan.may_repeat and not all(map(_IS_EXACT, accesses[: len(plan.read)]))
+                # Steps repeat their addresses too. As text, 0.0 and -0.0 differ.
+                key = plan, is_repeated, *map(float.hex, floats)
+                bound = key, *map(_ADDRESS, accesses)
+                if (action := self._computations.get(bound)) is None:
+                    action = self._computation(
+                        call, tensors, plan, result, stream, key if is_repeated else None
+                    )
+                    if plan.is_bound:
+                        _keep(self._computations, bound, action)
+                actions.append(action)
             else:
-                actions += self._skip(call, outputs)
-            machine.count_flops(shapes.model_flops)
+                actions += self._skip(call, accesses[len(plan.read) :])
             machine.enqueue(self._name, stream, accesses, work)
             if not plan.read and self._name in CONSTANT_FILLS:  # It forgets what the block held before.
                 _mark_exact(accesses[0])
-            if actions:
-                machine.submit(stream, partial(_run_all, actions) if len(actions) > 1 else actions[0])
+            for action in actions:
+                machine.submit(stream, action)
             if is_followed and not computable:
-                for action in self._follow(call, _written(accesses)):
+                for action in self._follow(call, [access.tensor for access in accesses if access.writes]):
                     machine.submit(stream, action)
         return result
 
     def _computation(
-        self, call: Call, tensors: list[Tensor], shapes: Shapes, result: Any, stream: Stream, may_repeat: bool
+        self, call: Call, tensors: list[Tensor], plan: Plan, result: Any, stream: Stream, repeat_key: Any
     ) -> Action:
-        """Return the action that computes a call on the CPU."""
-        self._machine.computed += 1
+        """Return the action that computes a call on the CPU. With ``repeat_key`` it may reuse a result."""
         # The CPU's kernel may resize an ``out`` argument.
-        views = list(map(_own_view if self._has_out else _argument, tensors, shapes.layouts))
+        views = list(map(_own_view if self._has_out else _argument, tensors, plan.layouts))
         unused = iter(views)
         on_cpu = call.on("cpu", partial(next, unused))
-        targets = [*unused] if shapes.is_flat else leaves(_replaced(result, unused))
+        targets = [*unused] if type(result) is Tensor else leaves(_replaced(result, unused))
         compute = partial(self._compute, on_cpu, targets, self._seeds(call, stream))
-        if not may_repeat:
+        if repeat_key is None:
             return compute
-        key = self, signature(call.args, call.kwargs, with_floats=True)[0]
-        given = len(views) - len(shapes.made)
-        return partial(self._machine.repeats.run, key, compute, views, shapes.layouts, given)
+        pairs = zip(map(Tensor.data_ptr, views), plan.layouts, strict=True)
+        spans = [MEMORY[start : start + (layout.nbytes and layout.span_bytes)] for start, layout in pairs]
+        given = len(plan.read)
+        return partial(self._machine.repeats.run, repeat_key, compute, spans[:given], spans[given:])
 
     def _follow(self, call: Call, targets: list[Tensor]) -> Iterator[Action]:
         """Yield the actions that compute the tracked elements of a skipped call, and its small results."""
@@ -255,8 +266,8 @@ class Kernel:
         elif self._name in FUSED_OPTIMIZERS:
             for at, param in enumerate(call.args[0]):
                 args = tuple(arg[at : at + 1] if type(arg) is list else arg for arg in call.args)
-                _, own = self._tensors(dict(zip(self._names, args, strict=False)))
-                own = [tensor for tensor in own if tensor.shape == param.shape]
+                operands = self._operands(self._named(Call(args, {})))
+                own = [each for name, each in operands if name in self._written and each.shape == param.shape]
                 yield from tracking.follow(machine, self._cpu, Call(args, call.kwargs), own, False)
         elif targets:
             read = {arg.data_ptr() for arg in call.args if isinstance(arg, Tensor)}
@@ -278,13 +289,7 @@ class Kernel:
 
     def _operands(self, named: dict[str, Any]) -> Iterator[tuple[str, Tensor]]:
         """Yield each tensor of a call, with the name of its argument."""
-        return ((name, leaf) for name in named for leaf in leaves(named[name]) if isinstance(leaf, Tensor))
-
-    def _tensors(self, named: dict[str, Any]) -> tuple[list[Tensor], list[Tensor]]:
-        """Return the tensors that a call reads, and those that it writes."""
-        operands = list(self._operands(named))
-        read = [tensor for name, tensor in operands if name not in self._written]
-        return read, [tensor for name, tensor in operands if name in self._written]
+        return ((name, tensor) for name in named for tensor in tensors_in(named[name]))
 
     # -- plans ---------------------------------------------------------------------------------
 
@@ -302,9 +307,7 @@ class Kernel:
                 continue  # it is read as a number, before anything is written
             is_updated = names[source] == "self" and self._name in refusals.UPDATE_SELF
             apart.append((target, source, self._pointwise or is_updated))
-        if len(self._plans) >= MAX_SIGNATURES:
-            self._plans.clear()
-        plan = self._plans[key] = Plan(device, read, written, apart, self._reads_values)
+        _keep(self._plans, key, plan := Plan(device, read, written, apart, self._reads_values))
         return plan
 
     def _device(self, named: dict[str, Any]) -> int:
@@ -318,75 +321,76 @@ class Kernel:
         torch.empty(0, device=device)  # It refuses a GPU that does not exist.
         return -1 if device.index is None else int(device.index)
 
-    def _find_shapes(self, plan: Plan, call: Call, tensors: list[Tensor]) -> Shapes | None:
-        """Validate the call and add its shapes to ``plan``. Return None if it must be run to find them."""
+    def _complete(self, plan: Plan, call: Call, tensors: list[Tensor]) -> bool:
+        """Validate the call and add its shapes to ``plan``. Return False if it must be run to find them."""
         if plan.needs_values:
-            return None
-        named = self._named(call)
+            return False
+        machine, named = self._machine, self._named(call)
         try:
-            result, shapes = self._infer(plan, call, tensors)
+            result, work = self._infer(plan, call, tensors)
         except Exception as error:
             refusals.check_arguments(self._op, named, None)
             if self._dynamic or "meta" in str(error).lower() or (self._foreign and self._cpu):
                 plan.needs_values = True
-            elif not all(self._machine.access(tensor).has_values for tensor in tensors):
+            elif not all(machine.access(tensor).has_values for tensor in tensors):
                 if isinstance(error, AssertionError | ValueError):  # torch's kernels raise neither
                     raise RuntimeError(*error.args) from None
                 raise
-            return None  # for bad arguments, the CPU kernel has the familiar message
+            return False  # for bad arguments, the CPU kernel has the familiar message
         refusals.check_arguments(self._op, named, result)
         if self._cpu is not None and not self._random:
             refusals.check_types_on_cpu(self._op, self._cpu, call)
-        shapes.has_indices = any(refusals.index_ranges(self._op, named))
-        written = [layout for _, layout, writes, _ in shapes.uses if writes]
-        has_actions = shapes.has_indices or self._chooses or self._name in CONSTANT_FILLS
-        shapes.is_plain = bool(written) and not has_actions and all(each.is_inexact for each in written)
-        is_pure = not (self._random or self._written or self._foreign)
-        shapes.may_repeat = is_pure and repeats.can_keep(shapes.layouts)
-        machine = self._machine
+        plan.has_indices = any(refusals.index_ranges(self._op, named))
+        layouts, written = plan.layouts, [layout for _, layout, writes, _ in plan.uses if writes]
+        has_actions = plan.has_indices or self._chooses or self._overwrites or self._random
+        plan.is_plain = bool(written) and not has_actions and all(each.is_inexact for each in written)
+        # A complex tensor may be conjugated, and a triangular solve also takes negated ones.
+        is_usual = not (self._random or self._foreign or self._has_out or "triangular" in self._name)
+        is_usual = is_usual and not any(each.dtype.is_complex for each in layouts)
+        plan.is_bound = is_usual and all(each.is_cuda for each in layouts)
+        # A tensor of the host is passed as a copy, which may have other strides.
+        if is_usual and not self._written and all(each.is_cuda or not each.shape for each in layouts):
+            plan.may_repeat = sum(each.span_bytes for each in layouts) <= CALL_BYTES
         if workloads.PACKED_ATTENTION.match(self._name):
             machine.substitute("varlen_attn", workloads.HOW_PACKED)
         in_bfloat16 = any(tensors[at].dtype == torch.bfloat16 for at in plan.read)
-        if machine.model.before_ampere and shapes.model_flops and in_bfloat16:
+        if machine.model.before_ampere and plan.model_flops and in_bfloat16:
             machine.warn(
                 f"the {machine.model.name} has no bfloat16, which torch emulates at best: use float16"
             )
-            shapes.work = shapes.work._replace(kind="product_32")
-        plan.shapes = shapes
-        return shapes
+            work = work._replace(kind="product_32")
+        plan.work = work
+        return True
 
-    def _infer(self, plan: Plan, given: Call, tensors: list[Tensor]) -> tuple[Any, Shapes]:
-        """Return the result of the meta kernel, and what follows from it."""
+    def _infer(self, plan: Plan, given: Call, tensors: list[Tensor]) -> tuple[Any, Work]:
+        """Return the result of the meta kernel and the call's work, and add what else follows to ``plan``."""
         call = given.on("meta", lambda tensor: layout_of(tensor).on("meta").empty())
         result = call.apply(meta_kernel(self._op))
         named = self._named(call)
-        read, written = self._tensors(named)
-        count = flop_registry.get(self._op.overloadpacket) if self._foreign else None
-        flops = call.apply(partial(count, out_val=result)) if count else 0
-        new = None if self._returned else result
-        made = [leaf for leaf in leaves(new) if isinstance(leaf, Tensor)]
+        read, written = plan.divide(tensors_in(*named.values()))
+        plan.result = None if self._returned else result
+        made = tensors_in(plan.result)
         if self._foreign:
-            work, model_flops = workloads.foreign_work(self._op.name(), read, written + made, flops)
+            count = flop_registry.get(self._op.overloadpacket)
+            flops = call.apply(partial(count, out_val=result)) if count else 0
+            work, plan.model_flops = workloads.foreign_work(self._op.name(), read, written + made, flops)
         else:
-            work, model_flops = workloads.describe(self._name, named, read, written + made)
+            work, plan.model_flops = workloads.describe(self._name, named, read, written + made)
         device = "cuda" if plan.device < 0 else f"cuda:{plan.device}"
-        layouts = [layout_of(tensor).on(device) for tensor in made]
+        plan.made = [layout_of(tensor).on(device) for tensor in made]
         pairs = zip(plan.written, written, strict=True)
-        resized = {at: meta for at, meta in pairs if meta.shape != tensors[at].shape}
-        own = [
-            _resized_layout(t, resized[at].shape) if at in resized else layout_of(t)
-            for at, t in enumerate(tensors)
-        ]
-        own += layouts
+        plan.resized = [(at, meta.shape) for at, meta in pairs if meta.shape != tensors[at].shape]
+        plan.layouts = layouts = [*map(layout_of, tensors), *plan.made]
+        for at, shape in plan.resized:
+            resized = torch.empty(shape, dtype=layouts[at].dtype, device="meta")
+            layouts[at] = layout_of(resized).on(layouts[at].device)
         # A larger broadcast, such as a mask, is too large to compute.
         most = 2 * sum(tensor.numel() for tensor in read) if read else math.inf
-        uses = [(at, own[at], False, False) for at in plan.read]
-        for at in (*plan.written, *range(len(tensors), len(own))):
-            uses.append((at, own[at], True, own[at].dtype in INDEX_TYPES and own[at].shape.numel() <= most))
-        sizes = [(at, meta.shape) for at, meta in resized.items()]
-        has_variants = work.kind not in ("memory", "strided")
-        is_flat = not made or len(made) == len(leaves(new))
-        return result, Shapes(new, layouts, sizes, own, uses, work, model_flops, has_variants, is_flat)
+        plan.uses = [(at, layouts[at], False, False) for at in plan.read]
+        for at in (*plan.written, *range(len(tensors), len(layouts))):
+            layout = layouts[at]
+            plan.uses.append((at, layout, True, layout.dtype in INDEX_TYPES and layout.shape.numel() <= most))
+        return result, work
 
     # -- values --------------------------------------------------------------------------------
 
@@ -420,10 +424,12 @@ class Kernel:
             if isinstance(target, Tensor) and value is not None and value.numel() == target.numel():
                 target.copy_(value if value.shape == target.shape else value.reshape(target.shape))
 
-    def _run_at_once(self, call: Call, stream: Stream) -> Any:
+    def _run_at_once(self, call: Call, tensors: list[Tensor], plan: Plan) -> Any:
         """Compute a call now, because its results' shapes depend on values. On a GPU the host waits too."""
-        machine, named, device = self._machine, self._named(call), torch.device("cuda", stream % MAX_DEVICES)
-        read, written = self._tensors(named)
+        machine, named = self._machine, self._named(call)
+        stream = machine.backend.current_stream(plan.device)
+        device = torch.device("cuda", stream % MAX_DEVICES)
+        read, written = plan.divide(tensors)
         accesses = [machine.access(tensor) for tensor in read + written]
         machine.enqueue(self._name, stream, accesses, self._work_of_inputs(named, read + written))
         machine.sync_stream(stream)
@@ -436,8 +442,7 @@ class Kernel:
             for tensor in written:
                 tensor.resize_(copies[id(tensor)].shape).copy_(copies[id(tensor)])
             result = None if self._returned else map_tensors(lambda tensor: tensor.to(device), result)
-        made = [leaf for leaf in leaves(result) if isinstance(leaf, Tensor)]
-        accesses += [machine.access(tensor, True) for tensor in written + made]
+        accesses += [machine.access(tensor, True) for tensor in tensors_in(written, result)]
         if not all(access.exact for access in accesses):
             mark_invented(accesses)
         return result
@@ -495,8 +500,7 @@ class Kernel:
     def _skip(self, call: Call, outputs: list[Access]) -> list[Action]:
         """Return the functions that fill the call's outputs with placeholders instead of computing them.
         A tensor that is updated in place keeps its values."""
-        self._machine.skipped += 1
-        self._machine.on_skip(self._name)
+        self._machine.skip(self._name)
         fills: list[Action] = []
         for output in outputs:
             if (block := output.block) is None:
@@ -556,29 +560,22 @@ def _with_tensor(args: tuple[Any, ...], at: int) -> tuple[Any, ...]:
     return *args[:at], number, *args[at + 1 :]
 
 
-def _resize(tensors: list[Tensor], plan: Plan, shapes: Shapes) -> None:
+def _resize(tensors: list[Tensor], plan: Plan) -> None:
     """Resize the ``out`` arguments. Raises RuntimeError if one then overlaps an input."""
-    for at, shape in shapes.resized:
+    for at, shape in plan.resized:
         tensors[at].resize_(shape)
     for target, source, same_is_safe in plan.apart:
         refusals.check_overlap(tensors[target], tensors[source], same_is_safe)
 
 
-def _resized_layout(tensor: Tensor, shape: torch.Size) -> Layout:
-    return layout_of(torch.empty(shape, dtype=tensor.dtype, device="meta")).on(tensor.device)
-
-
-def _written(accesses: list[Access]) -> list[Tensor]:
-    return [access.tensor for access in accesses if access.writes]
+def _keep(cache: dict[Any, Any], key: Any, value: Any) -> None:
+    if len(cache) >= MAX_SIGNATURES:
+        cache.clear()
+    cache[key] = value
 
 
 def _replaced(result: Any, tensors: Iterator[Tensor]) -> Any:
     return map_tensors(lambda _: next(tensors), result)
-
-
-def _run_all(actions: list[Action]) -> None:
-    for action in actions:
-        action()
 
 
 def _argument(tensor: Tensor, layout: Layout) -> Tensor:
@@ -593,7 +590,7 @@ def _own_view(tensor: Tensor, layout: Layout) -> Tensor:
 def _mark_exact(filled: Access) -> None:
     """Mark a memory block as holding real values, if all of it has been filled with one integer."""
     if filled.block is not None and filled.tensor.nbytes == filled.block.requested:
-        filled.block.invented = placeholders.is_inexact(filled.tensor) and not filled.has_values
+        filled.block.invented = filled.layout.is_inexact and not filled.has_values
 
 
 def _is_mask(index: Tensor | None) -> bool:

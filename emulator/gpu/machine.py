@@ -8,26 +8,26 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 from typing import Any, TypeAlias
 from weakref import WeakSet
 
 import msgspec
 import torch
-from torch import Tensor
+from torch import DispatchKey, DispatchKeySet, Tensor
 
 from .allocator import Allocator, Block
-from .backend import Backend, Handlers
+from .backend import Backend
 from .in_flight import InFlight
 from .layouts import Layout, layout_of
-from .models import EXPERT_SKEW, Model, allowance_bytes, visible_gpus
+from .models import EXPERT_SKEW, MAX_DEVICES, Model, allowance_bytes, visible_gpus
 from .origins import Caller, in_backward, origin
 from .places import program_place
-from .races import Operation, Race
+from .races import MAX_RECENT, Operation, Race
 from .repeats import Repeats
 from .streams import Action, Clock, Stream, Streams, join
 from .timing import recording
-from .timing.recording import MAX_DEVICES
 from .timing.work import Work
 from .trend import Trend
 from .workloads import distinct_bytes
@@ -40,10 +40,8 @@ MAX_SHARED_VIEWS = 1 << 15
 INDEX_TYPES = (torch.int64, torch.int32)
 _KEYS = (
     "Python PythonTLSSnapshot AutocastCPU AutocastCUDA AutogradFunctionality AutogradOther ADInplaceOrView"
-).split()
-_EXCLUDED = torch._C.DispatchKeySet(torch._C.DispatchKey.Python)
-for _name in _KEYS:
-    _EXCLUDED = _EXCLUDED.add(getattr(torch._C.DispatchKey, _name))
+)
+_EXCLUDED = reduce(or_, (DispatchKeySet(getattr(DispatchKey, name)) for name in _KEYS.split()))
 _shared_views: dict[tuple[Any, ...], Tensor] = {}
 # What a kernel does with a tensor: its position among the call's tensors, its layout, whether it is written,
 # and whether it holds indices, of which more are stored if they are computed from real values.
@@ -153,7 +151,7 @@ class Machine:
         self.allocators = [Allocator(model.memory_bytes, partial(self.sync_device, d)) for d in range(count)]
         self.pinned_memory = Allocator(sys.maxsize, lambda: None)
         self._blocks: dict[int, Block] = {}
-        self._pinned: dict[int, Block] = {}
+        self._pinned = self.pinned_memory.blocks
         self._events: dict[int, tuple[Clock, int]] = {}
         self.capture: Capture | None = None
         self.races: list[Race] = []
@@ -193,7 +191,7 @@ class Machine:
         self.expert_skew = EXPERT_SKEW
         self.before_allocation: Action = lambda: None
         self.on_out_of_memory: Action = lambda: None
-        handlers = Handlers(
+        handlers = (
             self._allocate, self._move, self._is_pinned, self.record_stream, self._record, self._wait,
             self._sync_event, self.sync_stream, self.sync_device, self._elapsed_ns,
         )  # fmt: skip
@@ -277,7 +275,7 @@ class Machine:
             self.before_allocation()
             if stream == HOST:
                 block = self.pinned_memory.allocate(size, HOST)
-                block.has_values, self._pinned[block.address] = True, block
+                block.has_values = True
                 return block.address
             device, capture = stream % MAX_DEVICES, self.capture and self.capturing(stream)
             allocator = self.allocators[device]
@@ -309,8 +307,8 @@ class Machine:
 
     def name_memory(self, tensor: Tensor, purpose: str) -> None:
         """Label a tensor's allocation with ``purpose`` for the memory report. The caller holds the lock."""
-        if use := self.allocators[tensor.get_device()].uses.get(tensor.untyped_storage().data_ptr()):
-            use.purpose = purpose
+        if block := self._blocks.get(tensor.untyped_storage().data_ptr()):
+            block.purpose = purpose
 
     def collect(self) -> None:
         """Free the memory and the events that torch has released. Call it with the lock."""
@@ -318,8 +316,8 @@ class Machine:
             if (address := self.backend.next_released()) < 0:
                 self._events.pop(-address, None)
                 continue
-            block = self._blocks.pop(address, None) or self._pinned.pop(address)
-            stream = block.pool[0]
+            block = self._blocks.pop(address, None) or self._pinned[address]
+            stream = block.stream
             allocator = self.pinned_memory if stream == HOST else self.allocators[stream % MAX_DEVICES]
             allocator.free(block, self._await_streams(block) if block.recorded_streams else None)
 
@@ -356,7 +354,7 @@ class Machine:
     def record_stream(self, address: int, stream: Stream) -> None:
         with self.lock:
             block = self._blocks.get(address) or self._pinned.get(address)
-            if block is not None and stream != block.pool[0] and stream not in block.recorded_streams:
+            if block is not None and stream != block.stream and stream not in block.recorded_streams:
                 block.recorded_streams += (stream,)
 
     def access(self, tensor: Tensor, writes: bool = False) -> Access:
@@ -417,12 +415,18 @@ class Machine:
                     written.append(block)
                     if self.tracks_elements and not access.has_values:
                         block.missed_writes += 1  # ``tracking.follow`` takes that back
-                region = access.address, access.layout, writes
-                if self._checks_races and block.history.add(operation, region):
-                    for race in block.history.races(operation, region, streams):
-                        self._report(race)
+                if self._checks_races:
+                    block.recent.append((operation, access.address, access.layout, writes))
+                    if stream != block.safe_stream or len(block.recent) > MAX_RECENT:
+                        for race in block.races(streams):
+                            self._report(race)
         for block in written:  # Placeholders spread to all results.
             block.written, block.invented = True, is_invented
+
+    def skip(self, name: str) -> None:
+        """Count a kernel whose results are placeholders."""
+        self.skipped += 1
+        self.on_skip(name)
 
     def as_hardware(self, damage: Action) -> None:
         """Run ``damage``, which corrupts GPU memory, with race detection off. It imitates a hardware fault,

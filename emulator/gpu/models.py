@@ -8,9 +8,8 @@ from typing import NamedTuple
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import is_whole_number
 
-from .timing.recording import MAX_DEVICES
-
 MIB, GIB = 1 << 20, 1 << 30
+MAX_DEVICES = 128  # as in backend.cpp; the number of a stream is its id times this, plus its device
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 COMPUTE_BYTES = MIB  # the largest floating-point allocation that has values, by default
 # As NVIDIA's aiconfigurator allows for them on a host of eight GPUs.

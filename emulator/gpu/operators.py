@@ -45,8 +45,7 @@ def register(machine: Machine) -> torch.library.Library:
         "set_": lambda tensor: tensor.set_(tensor.new_empty(0)),
         "scaled_dot_product_attention": attention.scaled_dot_product,
     }
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"):
         for qualified in torch._C._dispatch_get_all_op_names():
             namespace, _, name = qualified.partition("::")
             if namespace != "aten" or name in IN_BACKEND:

@@ -1,4 +1,8 @@
-"""Finds data races: unordered accesses of two streams to the same bytes, at least one of them a write."""
+"""Finds data races: unordered accesses of two streams to the same bytes, at least one of them a write.
+
+Most blocks are used only by the stream that has allocated them, and so cannot be in a race. Their accesses
+are only appended to a list, which is sorted out when another stream comes.
+"""
 
 import os
 from types import SimpleNamespace
@@ -12,6 +16,7 @@ from .streams import Clock, Stream, Streams
 from .timing.recording import stream_name
 
 MAX_REGIONS = 4096  # remembered for each allocation and stream
+MAX_RECENT = 16  # accesses that are not yet sorted out; most tensors are freed after fewer
 MAX_OVERLAP_WORK: Any = 100_000  # numpy's stubs allow only 0 and -1
 _LOG_VARIABLE = "_MOCK_GPU_RACE_LOG"  # a file by which this project's tests see the races of all processes
 Region: TypeAlias = tuple[int, Layout, bool]  # a tensor's address and layout, and whether it is written
@@ -39,7 +44,7 @@ def _array(address: int, layout: Layout) -> Any:
 
 
 class Operation(msgspec.Struct, gc=False):
-    """Names one queued operation. ``tick`` is its number on its stream, and ``place`` its source line."""
+    """Names one queued operation. ``tick`` is its number, and ``place`` its source line."""
 
     name: str
     place: str
@@ -48,6 +53,9 @@ class Operation(msgspec.Struct, gc=False):
 
     def __str__(self) -> str:
         return f"{self.name} at {self.place} on {stream_name(self.stream)}"
+
+
+Freed: TypeAlias = tuple[int, int, Operation]  # the start and the end of a tensor, and its last use
 
 
 class Race(NamedTuple):
@@ -70,56 +78,88 @@ class Race(NamedTuple):
                 file.write(f"{self}\n")
 
 
-class History(msgspec.Struct, gc=False):
-    """Records the accesses to one block of memory, by its present tensor and by earlier ones.
+class Past(msgspec.Struct, gc=False):
+    """Names, for each stream, the freed tensor that it has used last in a range of memory. It never changes,
+    so the parts of a range share it. ``own`` is that of the stream to which the memory belongs."""
 
-    freed:  for each stream, the start and the end of the earlier tensor that it used last, and that use
-    live:   for each stream, its accesses to the present tensor, oldest first
+    own: Freed | None
+    others: dict[Stream, Freed]
+
+    def merged(self, past: Past) -> Past:
+        """Return the past of two neighbouring ranges."""
+        newer = past if self.own is None or (past.own and past.own[2].tick > self.own[2].tick) else self
+        if self.others is past.others:
+            return newer
+        others = self.others
+        for stream, freed in past.others.items():
+            if stream not in others or others[stream][2].tick < freed[2].tick:
+                others = others | {stream: freed}
+        return Past(newer.own, others)
+
+
+UNUSED = Past(None, {})
+
+
+class History(msgspec.Struct, eq=False, gc=False):
+    """Records the accesses to the ``requested`` bytes at ``address``, which ``stream`` has allocated.
+
+    safe_stream: one whose accesses cannot be in a race, and need only be appended to ``recent``
+    recent:      the newest accesses, oldest first
+    live:        for each stream, its last earlier access to each region, oldest first
     """
 
-    freed: dict[Stream, tuple[int, int, Operation]] = {}
-    live: dict[Stream, dict[Region, Operation]] = {}
+    address: int
+    requested: int
+    stream: Stream
+    past: Past
+    safe_stream: Stream | None
+    recent: list[tuple[Operation, int, Layout, bool]]
+    live: dict[Stream, dict[Region, Operation]]
 
-    def add(self, operation: Operation, region: Region) -> bool:
-        """Record an access. Return whether it may be in a race, because another stream has used the block."""
-        own, live = operation.stream, self.live
-        if own not in live:
-            live[own] = {region: operation}
-        else:
-            accesses = live[own]
+    def races(self, streams: Streams) -> list[Race]:
+        """Return the races of the newest access."""
+        operation, address, layout, writes = self.recent[-1]
+        own, races = operation.stream, []
+        if self.live or own != self.stream or len(self.recent) > MAX_RECENT:
+            self._sort_out()
+        awaited, finished = streams.clocks[own], streams.finished
+        is_safe = own == self.stream
+        for stream, accesses in self.live.items():
+            for other, earlier in reversed(accesses.items()) if stream != own else ():
+                if earlier.tick <= max(awaited.get(stream, 0), finished.get(stream, 0)):
+                    break
+                is_safe = False
+                if _conflict((address, layout, writes), other):
+                    races.append(Race(earlier, operation, False))
+                    break
+        for start, end, earlier in filter(None, (self.past.own, *self.past.others.values())):
+            if earlier.tick > max(awaited.get(earlier.stream, 0), finished.get(earlier.stream, 0)):
+                is_safe = False
+                if writes and address < end and start < address + layout.span_bytes:
+                    races.append(Race(earlier, operation, True))
+        self.safe_stream = own if is_safe else None  # Clocks only rise, so it stays safe until another comes.
+        return races
+
+    def _sort_out(self) -> None:
+        for access in self.recent:
+            operation, region = access[0], access[1:]
+            accesses = self.live.setdefault(operation.stream, {})
             if accesses.pop(region, None) is None and len(accesses) == MAX_REGIONS:
                 del accesses[next(iter(accesses))]
             accesses[region] = operation
-        return len(live) > 1 or (region[2] and len(self.freed) > (own in self.freed))
+        self.recent.clear()
 
-    def races(self, operation: Operation, region: Region, streams: Streams) -> list[Race]:
-        own, races = operation.stream, []
-        awaited, finished = streams.clocks[own], streams.finished
-        for stream, accesses in self.live.items():
-            for other, earlier in reversed(accesses.items()) if stream != own else ():
-                if earlier.tick <= awaited.get(stream, 0) or earlier.tick <= finished.get(stream, 0):
-                    break
-                if _conflict(region, other):
-                    races.append(Race(earlier, operation, False))
-                    break
-        address, layout, writes = region
-        for stream, (start, end, earlier) in self.freed.items() if writes else ():
-            if earlier.tick > awaited.get(stream, 0) and earlier.tick > finished.get(stream, 0):
-                if address < end and start < address + layout.span_bytes:
-                    races.append(Race(earlier, operation, True))
-        return races
-
-    def free(self, start: int, end: int, awaited: Clock | None) -> None:
-        """Note that the block's tensor was freed. The work that ``awaited`` covers ends before any reuse."""
-        for stream in self.live:
-            _, last = self.live[stream].popitem()
-            if not awaited or last.tick > awaited.get(stream, 0):
-                self.freed[stream] = start, end, last
-        self.live.clear()
-
-    def inherit(self, other: History) -> None:
-        """Copy each stream's latest access from the history ``other``, when memory blocks merge."""
-        freed = self.freed
-        for stream, access in other.freed.items():
-            if stream not in freed or freed[stream][2].tick < access[2].tick:
-                freed[stream] = access
+    def free(self, awaited: Clock | None) -> Past:
+        """Return what the freed tensor leaves. The work that ``awaited`` covers ends before any reuse."""
+        own, others = self.past.own, self.past.others
+        lasts = [next(reversed(accesses.values())) for accesses in self.live.values()] if self.live else []
+        if self.recent:
+            lasts.append(self.recent[-1][0])
+        for last in lasts:
+            if not awaited or last.tick > awaited.get(last.stream, 0):
+                freed = self.address, self.address + self.requested, last
+                if last.stream == self.stream:
+                    own = freed
+                else:
+                    others = others | {last.stream: freed}
+        return Past(own, others)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from .calls import Call, leaves
+from .calls import Call, leaves, tensors_in
 from .models import Model
 
 MISSING_DTYPES_FILE = Path(__file__).with_name("missing_dtypes.json")
@@ -72,7 +72,7 @@ def check_arguments(op: Any, named: dict[str, Any], result: Any) -> None:
     """
     name = op._opname.removesuffix("_")
     _check_one_dtype(name, named)
-    dtypes = {leaf.dtype for leaf in leaves(list(named.values())) if isinstance(leaf, Tensor)}
+    dtypes = {tensor.dtype for tensor in tensors_in(*named.values())}
     first = leaves(result)[0]
     if len(dtypes) == 1 and isinstance(first, Tensor) and first.numel() and first.dtype in dtypes:
         if (dtype := _short(first.dtype)) in _missing_dtypes().get(name, "").split():
@@ -100,7 +100,7 @@ def check_types_on_cpu(op: Any, kernel: Callable[..., Any], call: Call) -> None:
     This works because CPU kernels accept the same integer dtypes as CUDA's. An operator that is not pointwise
     may also fail because of the tiny shapes. So its error is raised only if the same call works in float32.
     """
-    tensors = [leaf for leaf in leaves([*call.args, *call.kwargs.values()]) if isinstance(leaf, Tensor)]
+    tensors = tensors_in(*call.args, *call.kwargs.values())
     pointwise = torch.Tag.pointwise in op.tags
     computes = pointwise or torch.Tag.reduction in op.tags
     integers = any(not (t.is_floating_point() or t.is_complex()) for t in tensors)

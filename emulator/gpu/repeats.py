@@ -4,26 +4,18 @@ A skipped operator leaves the same placeholders in every layer. So the small ope
 a router's softmax or the root in a norm, get the same bytes again and again.
 """
 
+import ctypes
+import sys
 from collections.abc import Hashable
-from ctypes import memmove, string_at
 from typing import Final
 
-from torch import Tensor
-
-from .layouts import Layout
 from .streams import Action
 
 CALL_BYTES: Final = 1 << 20  # of all tensors of a call; copies of more take as long as most kernels
 KEPT_BYTES: Final = 16 << 20
 ENTRY_BYTES: Final = 2048  # of the key and the objects
-
-
-def can_keep(layouts: list[Layout]) -> bool:
-    """Return whether a call's tensors are small, and are described by their ``layouts`` and bytes. A complex
-    one may be conjugated, and one of the host is passed as a copy with other strides."""
-    if any(each.dtype.is_complex or (each.shape and not each.is_cuda) for each in layouts):
-        return False
-    return sum(each.span_bytes for each in layouts) <= CALL_BYTES
+# The memory of this process, by address. Unlike ``ctypes.string_at``, a slice copies nothing.
+MEMORY: Final = memoryview((ctypes.c_char * sys.maxsize).from_address(0)).cast("B")
 
 
 class Repeats:
@@ -34,21 +26,20 @@ class Repeats:
         self._bytes = 0
 
     def run(
-        self, key: Hashable, compute: Action, views: list[Tensor], layouts: list[Layout], given: int
+        self, key: Hashable, compute: Action, inputs: list[memoryview], results: list[memoryview]
     ) -> None:
-        """Have the same effect as ``compute``, which writes the other ``views`` from the first ``given``.
-        ``key`` must hold all else that its results depend on."""
-        pairs = zip(views, layouts, strict=True)
-        spans = [(view.data_ptr(), layout.span_bytes if layout.nbytes else 0) for view, layout in pairs]
-        inputs = [string_at(*span) for span in spans[:given]]
-        if (last := self._last.get(key)) is not None and last[0] == inputs:
-            for (address, size), result in zip(spans[given:], last[1], strict=True):
-                memmove(address, result, size)
+        """Have the same effect as ``compute``, which writes ``results`` from ``inputs``. ``key`` must hold
+        their sizes, and all else that the results depend on."""
+        last = self._last.get(key)
+        if last is not None and all(map(bytes.startswith, last[0], inputs)):
+            for result, kept in zip(results, last[1], strict=True):
+                result[:] = kept
             return
+        given = list(map(bytes, inputs))
         compute()
         if last is None:
-            self._bytes += ENTRY_BYTES + sum(size for _, size in spans)
+            self._bytes += ENTRY_BYTES + sum(map(len, inputs + results))
             if self._bytes > KEPT_BYTES:
                 self._last.clear()
                 self._bytes = 0
-        self._last[key] = inputs, [string_at(*span) for span in spans[given:]]
+        self._last[key] = given, list(map(bytes, results))

@@ -4,15 +4,17 @@ Without a seed, work runs as soon as it is queued. With a seed, it runs as late 
 that no event orders are interleaved at random.
 """
 
+import itertools
 import random
 from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import TypeAlias
 
 Stream: TypeAlias = int  # stream id * MAX_DEVICES + device
-Clock: TypeAlias = dict[Stream, int]  # how many operations of each stream come before
+Clock: TypeAlias = dict[Stream, int]  # the number of the last operation of each stream that comes before
 Action: TypeAlias = Callable[[], object]
 MAX_QUEUED = 4096  # operations of one stream
+_ticks = itertools.count(1)
 
 
 def join(target: Clock, other: Clock) -> None:
@@ -32,8 +34,7 @@ class Streams:
 
     def tick(self, stream: Stream) -> int:
         """Count a new operation of ``stream``, and return its number."""
-        clock = self.clocks[stream]
-        clock[stream] = tick = clock.get(stream, 0) + 1
+        self.clocks[stream][stream] = tick = next(_ticks)
         return tick
 
     def wait(self, stream: Stream, clock: Clock) -> None:

@@ -9,7 +9,6 @@ its values, so that no result depends on whether a tensor is a view or has a blo
 gradients of a replica that trains are views, and those of one that catches up are not.
 """
 
-import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache, partial
@@ -19,9 +18,10 @@ import torch
 from torch import Tensor
 
 from .allocator import Block, Span
-from .calls import Call, leaves
+from .calls import Call, leaves, tensors_in
 from .machine import MAX_SHARED_VIEWS, Access, Machine, PlainTorch, host_view
 from .origins import in_backward
+from .repeats import MEMORY
 from .streams import Action
 
 FIRST_VALUE: Final = 2**-10  # neither 0 nor a placeholder, and small enough for an update to move in bfloat16
@@ -109,9 +109,7 @@ def follow(
     lead, *others = written = [machine.access(target) for target in targets]
     if not (lead.tensor.is_floating_point() or lead.is_tracked):
         return []
-    given = [
-        machine.access(leaf) for leaf in leaves([*call.args, *call.kwargs.values()]) if torch.is_tensor(leaf)
-    ]
+    given = [machine.access(tensor) for tensor in tensors_in(*call.args, *call.kwargs.values())]
     is_in_place = any(access.tensor is lead.tensor for access in given)
     sources = [access for access in given if access.tensor is not lead.tensor] if overwrites else None
 
@@ -245,7 +243,7 @@ def _values(span: Span) -> Tensor:
 
 @lru_cache(MAX_SHARED_VIEWS)
 def _memory(address: int, count: int, dtype: torch.dtype) -> Tensor:
-    return torch.frombuffer((ctypes.c_char * (count * dtype.itemsize)).from_address(address), dtype=dtype)
+    return torch.frombuffer(MEMORY[address : address + count * dtype.itemsize], dtype=dtype)
 
 
 @contextmanager

@@ -116,13 +116,8 @@ def skip_kernel(machine: Machine, name: str, accesses: Sequence[Access], work: W
     stream = machine.backend.current_stream(-1)
     outputs = [(each.tensor, each.block) for each in accesses if each.writes and each.block is not None]
     new = [host_view(tensor) for tensor, block in outputs if block.has_values and not block.written]
-    machine.skipped += 1
-    machine.on_skip(name)
+    machine.skip(name)
     machine.enqueue(name, stream, accesses, work)
     mark_invented(accesses)
-    machine.submit(stream, partial(_fill, new))
-
-
-def _fill(tensors: list[Tensor]) -> None:
-    for tensor in tensors:
-        placeholders.fill(tensor)
+    for tensor in new:
+        machine.submit(stream, partial(placeholders.fill, tensor))

@@ -35,13 +35,12 @@ def launch_flops(
         return 0
     if has_descriptor(args, kwargs):
         return guessed_product_flops(tensors)  # The interpreter would copy the tensor of a descriptor.
-    key = kernel.fn, repr(signature(args, kwargs, False)[0]), None if callable(grid) else tuple(grid)
+    key = kernel.fn, repr(signature(args, kwargs)[0]), None if callable(grid) else tuple(grid)
     if key not in _counted:
         if len(_counted) >= MAX_SIGNATURES:
             _counted.clear()
         _counted[key] = 0
-        with contextlib.suppress(Exception), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # numpy's, about dividing the zeros
+        with contextlib.suppress(Exception), warnings.catch_warnings(action="ignore"):  # numpy's, about zeros
             _counted[key] = _count(kernel, grid, args, kwargs)
     return _counted[key] or guessed_product_flops(tensors)
 

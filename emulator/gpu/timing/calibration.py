@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -20,6 +20,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_TRACE_MIB
 from ftruntime.system.files import decoded, read_input
 
+from ..models import Model
 from .costs import Costs
 from .work import FAMILY_OF, PRODUCT_KINDS, Work, attention, product
 
@@ -46,15 +47,6 @@ MIN_PREDICTED_S = 1e-3  # a family with less work in the trace keeps its costs
 PLAUSIBLE = 20  # no GPU differs from its model by a larger factor
 
 
-class Gpu(Protocol):
-    """The name and compute capability of the mocked GPU, which tell whether a trace is from that model."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def capability(self) -> tuple[int, int]: ...
-
-
 class _Event(msgspec.Struct):
     name: str = ""
     cat: str = ""
@@ -69,7 +61,7 @@ class _Trace(msgspec.Struct, rename="camel"):
     device_properties: list[dict[str, Any]] = []
 
 
-def calibrated(costs: Costs, file: Path, model: Gpu, gpus_per_host: int) -> Costs:
+def calibrated(costs: Costs, file: Path, model: Model, gpus_per_host: int) -> Costs:
     """Return the cost model ``costs``, scaled to match the profiler trace ``file`` for each family of kernels
     (such as matmuls) in the trace. Raises ConfigError and OSError."""
     trace = _read(file)

@@ -15,13 +15,13 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.files import write_atomic
 from ftruntime.system.formats import refusal_of_json
 
+from ..models import MAX_DEVICES
 from .work import Work
 
 FORMAT: Final = 2  # 2 adds ``Work.by_ftar``
 MAX_STEPS: Final = 6
 MIN_STEPS_IF_DROPPED: Final = 3  # between two, the only step might be one with a save or an evaluation
 MAX_ENTRIES: Final = 3_000_000
-MAX_DEVICES: Final = 128  # as in backend.cpp; the number of a stream is its id times this, plus its device
 
 # An entry is an action, a stream, and a number whose meaning depends on the action.
 Entry: TypeAlias = tuple[int, int, int]

@@ -8,17 +8,20 @@ communicator is free.
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import NamedTuple
 
+import msgspec
+
+from ..models import MAX_DEVICES
 from .costs import Costs
-from .recording import ARRIVE, LAUNCH, MAX_DEVICES, RECORD, STEP, SYNC_EVENT, SYNC_STREAM, WAIT, Recording
+from .recording import ARRIVE, LAUNCH, RECORD, REPLAY, STEP, SYNC_EVENT, SYNC_STREAM, WAIT, Recording
 from .work import Work
 
 MAX_QUEUED = 1024  # CUDA blocks the host when a stream has so many kernels waiting
 
 
-class Span(NamedTuple):
+class Span(msgspec.Struct, gc=False):
     """Holds when one kernel or collective ran in the simulated timeline."""
 
     work: Work
@@ -43,15 +46,17 @@ class _Gpu:
 
     def occupy(self, start_s: float, seconds: float) -> float:
         """Put ``seconds`` of work into the GPU's free time from ``start_s`` on, and return when it ends."""
-        first = last = bisect_right(self._ends, start_s)
-        if first and self._ends[first - 1] == start_s:
-            first -= 1
-        end_s = start_s + seconds
-        while last < len(self._starts) and self._starts[last] < end_s:
-            end_s += self._ends[last] - max(start_s, self._starts[last])
-            last += 1
-        self._starts[first:last] = [min(start_s, self._starts[first]) if first < last else start_s]
-        self._ends[first:last] = [end_s]
+        starts, ends, end_s = self._starts, self._ends, start_s + seconds
+        # Most work begins after all other, which needs no search.
+        at = len(ends) if not ends or ends[-1] <= start_s else bisect_right(ends, start_s)
+        while at < len(starts) and starts[at] < end_s:
+            end_s += ends.pop(at) - max(start_s, starts[at])
+            start_s = min(start_s, starts.pop(at))
+        if at and ends[at - 1] == start_s:
+            ends[at - 1] = end_s
+        else:
+            starts.insert(at, start_s)
+            ends.insert(at, end_s)
         return end_s
 
 
@@ -72,7 +77,6 @@ class _Rank:
         self._recording = recording
         self._costs = costs
         self._network = network
-        self._host_s = 0.0
         self._streams = defaultdict[int, float](float)
         self._gpus = defaultdict[int, _Gpu](_Gpu)
         self._communicators = defaultdict[str, float](float)
@@ -81,67 +85,63 @@ class _Rank:
     def run(self) -> Iterator[Callable[[], object]]:
         """Simulate this rank's recorded operations. Whenever it must wait for other ranks, yield a predicate
         that becomes true once it can continue."""
-        works = self._recording.works
-        durations = [(self._costs.host_seconds(work), self._costs.seconds(work)) for work in works]
-        streams = self._streams
+        costs, streams, works = self._costs, self._streams, self._recording.works
+        timed = [(work, costs.host_seconds(work), costs.seconds(work)) for work in works]
+        assert all(math.isfinite(host_s + seconds) for _, host_s, seconds in timed), timed
         events: dict[int, float] = {}
-        queues = defaultdict[int, deque[float]](lambda: deque([0.0], MAX_QUEUED))
+        queues = defaultdict[int, deque[float]](lambda: deque([0.0] * MAX_QUEUED, MAX_QUEUED))
+        host_s = 0.0
         for action, stream, number in self._recording.entries:
-            if action == RECORD:
-                events[number] = max(self._host_s, streams[stream])
+            if action <= REPLAY:
+                work, launch_s, seconds = timed[number]
+                queue = queues[stream]
+                if action == LAUNCH:
+                    host_s = max(host_s + launch_s, queue[0])
+                start_s = max(host_s, streams[stream])
+                if work.group:
+                    start_s = max(start_s, self._communicators[work.group])
+                    end_s = streams[stream] = yield from self._communicate(work, stream, start_s, seconds)
+                elif work.kind == "host_compute":  # the host does it itself, and queues nothing meanwhile
+                    start_s, end_s = host_s, host_s + seconds
+                    host_s = end_s
+                elif work.kind == "host_copy":  # a copy engine does it
+                    end_s = streams[stream] = start_s + seconds
+                else:
+                    end_s = streams[stream] = self._gpus[stream % MAX_DEVICES].occupy(start_s, seconds)
+                self.timeline.spans.append(Span(work, stream, start_s, end_s))
+                queue.append(streams[stream])
+            elif action == RECORD:
+                events[number] = max(host_s, streams[stream])
             elif action == WAIT:
                 streams[stream] = max(streams[stream], events.get(number, 0))
             elif action == SYNC_EVENT:
-                self._host_s = max(self._host_s, events.get(number, 0))
+                host_s = max(host_s, events.get(number, 0))
             elif action == SYNC_STREAM:
-                self._host_s = max(self._host_s, streams[stream])
+                host_s = max(host_s, streams[stream])
             elif action == STEP:
-                self.timeline.step_ends_s.append(max(self._host_s, streams[stream]))
+                self.timeline.step_ends_s.append(max(host_s, streams[stream]))
             elif action == ARRIVE:
                 sent = self._network.sent[works[number].group]
                 yield sent.__len__
                 streams[stream] = max(streams[stream], sent.popleft() if sent else 0)
-            else:
-                host_s, seconds = durations[number]
-                if action == LAUNCH:
-                    queue = queues[stream]
-                    self._host_s = max(self._host_s + host_s, queue[0] if len(queue) == MAX_QUEUED else 0)
-                if works[number].group:
-                    yield from self._communicate(works[number], stream, seconds)
-                else:
-                    self._compute(works[number], stream, seconds)
-                queues[stream].append(streams[stream])
 
-    def _compute(self, work: Work, stream: int, seconds: float) -> None:
-        start_s = max(self._host_s, self._streams[stream])
-        if work.kind == "host_compute":  # the host does it itself, and queues nothing meanwhile
-            self.timeline.spans.append(Span(work, stream, self._host_s, self._host_s + seconds))
-            self._host_s += seconds
-        elif work.kind == "host_copy":  # a copy engine does it
-            self._end(Span(work, stream, start_s, start_s + seconds))
-        else:
-            self._end(Span(work, stream, start_s, self._gpus[stream % MAX_DEVICES].occupy(start_s, seconds)))
-
-    def _communicate(self, work: Work, stream: int, seconds: float) -> Iterator[Callable[[], object]]:
+    def _communicate(
+        self, work: Work, stream: int, start_s: float, seconds: float
+    ) -> Generator[Callable[[], object], None, float]:
+        """Return when a collective ends for which this rank is ready at ``start_s``."""
         group = work.group
-        start_s = ready_s = max(self._host_s, self._streams[stream], self._communicators[group])
         if work.kind == "send":
             self._network.sent[group].append(start_s + seconds)
         else:
             self._calls[group] += 1
             arrivals = self._network.arrivals[group, self._calls[group]]
-            arrivals.append(ready_s)
+            arrivals.append(start_s)
             yield lambda: len(arrivals) >= self._network.members[group]
             start_s = max(arrivals)
         if seconds:
             self._gpus[stream % MAX_DEVICES].occupy(start_s, self._costs.interference * seconds)
         self._communicators[group] = start_s + seconds
-        self._end(Span(work, stream, ready_s, start_s + seconds))
-
-    def _end(self, span: Span) -> None:
-        assert math.isfinite(span.end_s), span
-        self._streams[span.stream] = span.end_s
-        self.timeline.spans.append(span)
+        return start_s + seconds
 
 
 def replay(recordings: Sequence[Recording], costs: Costs) -> list[Timeline]:

@@ -23,6 +23,7 @@ from emulator.gpu.compilers import note_uncompiled
 from emulator.gpu.kernel import Kernel
 from emulator.gpu.machine import Unsupported
 from emulator.gpu.models import GIB, MIB
+from emulator.gpu.races import MAX_RECENT
 from emulator.gpu.streams import Streams
 from emulator.gpu.timing.costs import costs_of
 from emulator.gpu.timing.prediction import typical_steps
@@ -221,6 +222,14 @@ def case_a_computation_on_placeholders_is_reused_only_for_the_same_bytes_and_num
         scores[-1, -1].sub_(1)
     assert [computed.count(name) for name in ("_softmax", "mul", "sort")] == [4, 4, 2]
     assert not torch.equal(scores.sigmoid().bernoulli(), scores.sigmoid().bernoulli())
+
+
+def case_a_call_that_repeats_its_addresses_has_its_own_values_and_numbers():
+    x = torch.ones(4, device="cuda")
+    for number in (0.0, -0.0, 2.0, 0.0, -0.0):
+        for _ in range(2):
+            got, expected = (x.add_(1) * number).cpu(), x.cpu() * number
+            assert torch.equal(got.view(torch.int32), expected.view(torch.int32))
 
 
 def case_a_rank_can_send_to_itself():
@@ -502,6 +511,23 @@ def case_a_missing_event_is_a_race_and_some_order_shows_it():
     assert {read_on_a_side_stream(False) for _ in range(12)} == {0, 4}
     (race,), line = machine.races, read_on_a_side_stream.__code__.co_firstlineno
     assert re.search(rf"sum at \S+:{line + 7} on stream .* add_ at \S+:{line + 3} on the default", str(race))
+
+
+def case_a_write_long_before_another_stream_reads_is_a_race():
+    x, side = torch.zeros(2, device="cuda"), torch.cuda.Stream()
+    side.wait_stream(torch.cuda.current_stream())
+    x[0].neg_()
+    for _ in range(2 * MAX_RECENT):
+        x[1].add_(1)
+    assert len(machine.access(x).block.recent) <= MAX_RECENT
+    with torch.cuda.stream(side):
+        x[0].sin()
+    x[1].add_(1)  # It is in no race, but does not make the stream's next write safe.
+    x[0].mul_(2)
+    assert [(race.first.name, race.second.name) for race in machine.races] == [
+        ("neg_", "sin"),
+        ("sin", "mul_"),
+    ]
 
 
 def case_memory_that_is_freed_too_early_is_a_race():

@@ -157,7 +157,7 @@ def case_the_sums_belong_to_the_stream_on_which_the_script_runs_its_loop():
 
 
 def stream_of(tensor):
-    return machine.access(tensor).block.pool[0]
+    return machine.access(tensor).block.stream
 
 
 def case_the_warm_up_reaches_a_peak_in_the_middle_of_the_backward_pass():
