@@ -2,7 +2,7 @@
 
     python -m benchmarks.rehearsal.speed [--write]
 
-It takes about five minutes. With ``--write`` it also renews the table of ``speed.md``.
+It takes under three minutes. With ``--write`` it also renews the table of ``speed.md``.
 """
 
 import re
@@ -15,6 +15,7 @@ from benchmarks.pages import machine, markdown, write_measured
 
 SCRIPT = Path(__file__).with_name("speed_script.py")
 WAYS = {"mock": "mock GPUs", "meta": "meta device", "fake": "fake tensors", "tiny": "tiny real tensors"}
+COMPARED = ("mock", "meta")
 ONE_RANK, TWO_RANKS = "h100:1", "h100:8 --fold"
 TURNS = 3  # A shared machine's speed changes by a factor of two within a minute.
 
@@ -31,12 +32,11 @@ def step_seconds(way: str, gpus: str = ONE_RANK) -> dict[str, float]:
 
 
 def main() -> None:
-    runs = [*((way, ONE_RANK) for way in WAYS), ("mock", TWO_RANKS)]
-    turns = [[step_seconds(*run) for run in runs] for _ in range(TURNS)]
-    *lowest, with_peer = (
-        {model: min(one[model] for one in times) for model in times[0]} for times in zip(*turns, strict=True)
-    )
-    seconds = dict(zip(WAYS, lowest, strict=True))
+    turns = [{way: step_seconds(way) for way in COMPARED} for _ in range(TURNS)]
+    seconds = {way: step_seconds(way) for way in WAYS if way not in COMPARED}
+    for way in COMPARED:
+        seconds[way] = {model: min(turn[way][model] for turn in turns) for model in turns[0][way]}
+    with_peer = step_seconds("mock", TWO_RANKS)
     lines = []
     for model, meta in seconds["meta"].items():
         ratios = (f"{mock[model] / meta:.2f}" for mock in (seconds["mock"], with_peer))
