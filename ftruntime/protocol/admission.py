@@ -66,21 +66,6 @@ class Admission:
     training replica, the *witness*. As the witness, it supplies the results for other replicas' tests.
     ``proof`` is published in the replica's record, unless it is None."""
 
-    __slots__ = (
-        "_config",
-        "_first_round",
-        "_has_disagreed",
-        "_heard",
-        "_is_exempt",
-        "_looks_ahead",
-        "_needed",
-        "_own",
-        "_trial",
-        "_tried",
-        "_witness",
-        "proof",
-    )
-
     def __init__(self, config: JobConfig) -> None:
         self._config = config
         self.proof = Proof() if config.prove and config.replicas > 1 else None

@@ -35,8 +35,6 @@ class CatchUpPath:
     rounds:  the rounds whose reduced gradients the ranks hold, oldest first
     """
 
-    __slots__ = ("rounds", "staged", "target")
-
     def __init__(self) -> None:
         self.target: Base | None = None
         self.staged = False

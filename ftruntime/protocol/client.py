@@ -38,19 +38,6 @@ class StoreClient:
     stored_head:  the head that the store last showed: what the next Cas must be compared with
     """
 
-    __slots__ = (
-        "_calls",
-        "_leased",
-        "_news",
-        "_next",
-        "_patience",
-        "_records",
-        "_touched",
-        "head",
-        "lost",
-        "stored_head",
-    )
-
     def __init__(self, patience: float) -> None:
         self._patience = patience
         self._calls: dict[int, Call] = {}

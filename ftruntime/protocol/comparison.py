@@ -60,28 +60,6 @@ class Comparison:
     reason:   a description of the problem; "" if none is known
     """
 
-    __slots__ = (
-        "_alike_at",
-        "_awaited",
-        "_every",
-        "_me",
-        "_names",
-        "_plan",
-        "_position",
-        "_reported",
-        "_by_state",
-        "accused",
-        "reason",
-        "verdict",
-        "_recompute_every",
-        "_microbatch",
-        "_recomputing",
-        "_state_sums",
-        "_gradient_sums",
-        "_gradients_alike_at",
-        "_failed_links",
-    )
-
     def __init__(
         self,
         every: int,

@@ -35,17 +35,6 @@ class Donor:
     max_waiting:  the most requests that may wait for their plan; further ones are refused
     """
 
-    __slots__ = (
-        "_frozen",
-        "_max_frozen",
-        "_max_waiting",
-        "_me",
-        "_position",
-        "_ranges",
-        "_waiting",
-        "_wanted",
-    )
-
     def __init__(
         self, me: MemberId, position: Position, ranges: int, *, max_frozen: int, max_waiting: int
     ) -> None:

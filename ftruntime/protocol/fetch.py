@@ -49,8 +49,6 @@ MOVES: dict[FetchState, tuple[FetchState, ...]] = {
 class _Source:
     """Tracks one donor of a fetch. ``asked`` maps each requested range to the time at which it is late."""
 
-    __slots__ = ("asked", "here", "member", "strikes")
-
     def __init__(self, member: MemberId) -> None:
         self.member = member
         self.asked: dict[int, float] = {}
@@ -67,24 +65,6 @@ class Fetch:
     max_strikes:    a donor with this many strikes is no longer asked. A timeout or a corrupt range adds a
                     strike, and an intact range removes one
     """
-
-    __slots__ = (
-        "_armed",
-        "_donors",
-        "_have",
-        "_lost",
-        "_max_strikes",
-        "_me",
-        "_next",
-        "_position",
-        "_range_timeout",
-        "_ranges",
-        "_retry",
-        "_window",
-        "state",
-        "tag",
-        "target",
-    )
 
     def __init__(
         self,

@@ -74,23 +74,6 @@ class Geometry:
                       must be reused before the neighbour can acknowledge its chunk (``ring``)
     """
 
-    __slots__ = (
-        "_finished",
-        "_firsts",
-        "bucket_end",
-        "buckets",
-        "chunk_bytes",
-        "finished_end",
-        "finished_total",
-        "members",
-        "needs_completions",
-        "pieces",
-        "pipelined",
-        "slots",
-        "steps",
-        "total",
-    )
-
     def __init__(
         self, buckets: tuple[int, ...], members: int, chunk_bytes: int, slots: int, pipelined: bool = False
     ) -> None:

@@ -13,8 +13,6 @@ class Announcer:
     ``problem`` is the latest such reason, or "" once a state was fetched.
     """
 
-    __slots__ = ("_rollback", "problem")
-
     def __init__(self) -> None:
         self._rollback: Round | None = None  # the round of the latest rollback seen; None before any head
         self.problem = ""

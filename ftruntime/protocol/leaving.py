@@ -53,8 +53,6 @@ class Leaving:
     grow_after:  the round that was open when a GPU came back
     """
 
-    __slots__ = ("departure", "grow_after", "is_alone", "is_asked", "is_break")
-
     def __init__(self) -> None:
         self.departure = Departure.NONE
         self.is_asked = False

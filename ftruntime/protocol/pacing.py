@@ -11,8 +11,6 @@ from .timing import PaceMeter, Timing
 
 
 class Pacing:
-    __slots__ = ("_config", "_named", "_reviewed", "_sits_out", "meter")
-
     def __init__(self, config: JobConfig) -> None:
         self._config = config
         self.meter = PaceMeter(config.slow_seconds / 4)

@@ -60,8 +60,6 @@ class Run:
     awaits_answers:  the store shows its no vote, and the ``answers`` timer is set
     """
 
-    __slots__ = ("awaits_answers", "late", "plan", "report", "scalars", "state", "waits", "yes")
-
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.state = RunState.RUNNING

@@ -57,8 +57,6 @@ class Wait(enum.IntEnum):
 class SaveTurns:
     """One leader's view of whose turn it is to meet ``need``, and its own ``failures`` at that."""
 
-    __slots__ = ("_awaited", "_hung", "_tag", "_waits", "failures", "has_given_up", "limits", "need")
-
     def __init__(self, limits: SaveLimits) -> None:
         self.limits = limits
         self.need: Need | None = None

@@ -53,21 +53,6 @@ class Saving:
     seconds:   how long this replica's last successful save took, if its driver measures that
     """
 
-    __slots__ = (
-        "_config",
-        "_has_warned",
-        "_is_due",
-        "_is_ready",
-        "_is_searching",
-        "_listed",
-        "_period",
-        "_searched",
-        "seconds",
-        "turns",
-        "unlisted",
-        "writing",
-    )
-
     def __init__(self, config: JobConfig, limits: SaveLimits) -> None:
         self._config = config
         self.turns = SaveTurns(limits)

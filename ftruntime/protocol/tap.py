@@ -28,8 +28,6 @@ from .messages import Tap, TapAck, TapEnd
 
 
 class _Learner:
-    __slots__ = ("acked", "member", "opened", "posted")
-
     def __init__(self, member: MemberId) -> None:
         self.member = member
         self.opened = False
@@ -42,18 +40,6 @@ class TapSource:
 
     window: chunks that may be unacknowledged at one learner
     """
-
-    __slots__ = (
-        "_ended",
-        "_finished",
-        "_incarnation",
-        "_learners",
-        "_lost",
-        "_position",
-        "_total",
-        "_window",
-        "round",
-    )
 
     def __init__(
         self,
@@ -158,8 +144,6 @@ class TapSink:
 
     window: the source's window; the sink acknowledges twice in a window
     """
-
-    __slots__ = ("_me", "_position", "_source", "_stored", "_total", "_window", "broken", "lost", "round")
 
     def __init__(
         self,

@@ -82,8 +82,6 @@ class PaceMeter:
     noise_s: the median is not published again for a change of fewer seconds
     """
 
-    __slots__ = ("_missed", "_noise_s", "_timings", "pace")
-
     def __init__(self, noise_s: float) -> None:
         self._noise_s = noise_s
         self._timings: tuple[Timing, ...] = ()

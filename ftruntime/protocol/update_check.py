@@ -28,8 +28,6 @@ class UpdateCheck:
     """Compares one replica's learning rates and optimizer options with those of its peers. It does nothing in
     a step for which the driver has reported none."""
 
-    __slots__ = ("_equal", "_heard", "_own", "_since", "_told")
-
     def __init__(self) -> None:
         self._own: UpdateSettings | None = None
         self._since: Round = 0  # the first round to which this incarnation contributed

@@ -63,7 +63,7 @@ def _struct(x: msgspec.Struct) -> Any:
 def _object(x: Any, kind: type) -> Any:
     names = _slots.get(kind)
     if names is None:
-        names = _slots[kind] = tuple(_names(kind))
+        names = _slots[kind] = tuple(_names(x))
     found: list[Any] = [kind.__name__]
     for name in names:
         value = getattr(x, name)
@@ -74,7 +74,6 @@ def _object(x: Any, kind: type) -> Any:
     return found
 
 
-def _names(kind: type) -> Iterable[str]:
-    slots = {name for base in kind.__mro__ for name in getattr(base, "__slots__", ())}
-    assert slots, f"{kind.__name__} has no slots: its state cannot be seen"
-    return sorted(slots - LEFT_OUT)
+def _names(x: Any) -> Iterable[str]:
+    slots = {name for base in type(x).__mro__ for name in getattr(base, "__slots__", ())}
+    return sorted((slots or vars(x).keys()) - LEFT_OUT)
