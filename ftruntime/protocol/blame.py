@@ -122,12 +122,8 @@ def reconsider(
     return tuple(found)
 
 
-def _accusers(accused_by: dict[Replica, frozenset[Replica]]) -> dict[Replica, int]:
-    count: dict[Replica, int] = {}
-    for accused in accused_by.values():
-        for peer in accused:
-            count[peer] = count.get(peer, 0) + 1
-    return count
+def _accusers(accused_by: dict[Replica, frozenset[Replica]]) -> Counter[Replica]:
+    return Counter(peer for accused in accused_by.values() for peer in accused)
 
 
 def _worse(accusers: dict[Replica, int], among: Iterable[Replica]) -> Replica:

@@ -107,11 +107,6 @@ class Fetch:
         return self._have.bit_count()
 
     @property
-    def donors(self) -> tuple[MemberId, ...]:
-        """The donors that the plan names and whose connection is not lost, in the order of the plan."""
-        return tuple(self._donors)
-
-    @property
     def struck(self) -> tuple[MemberId, ...]:
         """The donors that are no longer asked, because too many of their ranges were late or corrupt."""
         return tuple(m for m, s in self._donors.items() if s.here and s.strikes >= self._max_strikes)
@@ -120,10 +115,6 @@ class Fetch:
     def unreachable(self) -> tuple[MemberId, ...]:
         """The donors whose connection was lost, or that sent too many late or corrupt ranges."""
         return (*self._lost, *self.struck)
-
-    def outstanding(self) -> dict[MemberId, int]:
-        """Return the number of unanswered requests at each donor."""
-        return {member: len(source.asked) for member, source in self._donors.items()}
 
     # -- events -----------------------------------------------------------------------------
 

@@ -51,19 +51,15 @@ class RollCall:
     """Tracks which ranks of a subtree have replied to a leader's command, and whether any of them is
     ``stalled``: still computing a round that was aborted."""
 
-    __slots__ = ("_missing", "stalled")
+    __slots__ = ("missing", "stalled")
 
     def __init__(self, voters: tuple[Position, ...]) -> None:
-        self._missing = frozenset(voters)
+        self.missing = frozenset(voters)
         self.stalled = False
-
-    @property
-    def missing(self) -> frozenset[Position]:
-        return self._missing
 
     def answer(self, voter: Position) -> bool:
         """Count the answer of ``voter``, and return whether it was the last one that was missing."""
-        if voter not in self._missing:
+        if voter not in self.missing:
             return False
-        self._missing -= {voter}
-        return not self._missing
+        self.missing -= {voter}
+        return not self.missing

@@ -413,11 +413,6 @@ class Ring:
     # -- slots and credits -----------------------------------------------------------------------
 
     @property
-    def in_flight(self) -> int:
-        """The number of chunks that are posted and not acknowledged. It never exceeds the slots."""
-        return self.posted - self.acked
-
-    @property
     def complete(self) -> bool:
         """Whether every bucket of the round is reduced at this rank."""
         return self.consumed == self.total and self.ready == len(self.geometry.buckets)
@@ -426,13 +421,6 @@ class Ring:
     def acked_all(self) -> bool:
         """Whether the right neighbour has consumed every chunk."""
         return self.acked == self.total
-
-    @property
-    def buckets_complete(self) -> int:
-        """The number of leading buckets that are reduced at this rank. It takes a pass over the buckets."""
-        if self.geometry.members == 1:
-            return self.ready
-        return sum(end <= self.consumed for end in self.geometry.bucket_end[: self.ready])
 
     @property
     def finished_count(self) -> int:
@@ -553,11 +541,6 @@ class Ring:
         return not self.contributing and self.consumed == self.total and self.acked < self.total
 
     # -- timeouts --------------------------------------------------------------------------------
-
-    @property
-    def wait_state(self) -> WaitState:
-        self._settle()
-        return self._wait_state
 
     @property
     def culprit(self) -> Replica:

@@ -91,10 +91,6 @@ class Shard(Branch):
         assert MOVES[self.phase] is phase, f"rank {self.position}: {self.phase.name} to {phase.name}"
         self.phase = phase
 
-    def awaits_gradients(self, round: Round) -> bool:
-        """Whether this rank counts as stalled until its device has computed the dropped ``round``."""
-        return round == self._unfinished
-
     def _done(self, order: int, out: list[Effect]) -> None:
         self._answer("done", order, self.position, m.Done(order, stalled=self._unfinished > 0), out)
 

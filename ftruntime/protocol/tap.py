@@ -61,10 +61,6 @@ class TapSource:
         self._ended = False
 
     @property
-    def learners(self) -> tuple[MemberId, ...]:
-        return tuple(self._learners)
-
-    @property
     def drained(self) -> bool:
         """Whether every chunk was posted to every learner."""
         return all(learner.posted == self._total for learner in self._learners.values())
@@ -167,11 +163,6 @@ class TapSink:
     def complete(self) -> bool:
         """Whether every chunk of the round is stored."""
         return self._stored == self._total
-
-    @property
-    def stored(self) -> int:
-        """Number of chunks stored."""
-        return self._stored
 
     def start(self, out: list[Effect]) -> None:
         """Ask the sender to start forwarding summed chunks, including those that it has already finished."""

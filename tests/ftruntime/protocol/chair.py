@@ -23,7 +23,7 @@ class Chair:
         self.leader.held = held(config, head.plan.base.step if step is None else step)
         self.out, self.past, self.down, self.past_down = [], [], [], []
         leased = everyone(config) if leased is None else leased
-        self._happens(self.leader.started, until)
+        self._happens(self.leader.session.start, until)
         self.answer(store.Read, store.View(head, tuple(records), leased))
         self.first = [*self.down], self.puts()
 

@@ -249,12 +249,12 @@ class World:
     def check(self, i):
         """Truths that hold at rank i after each move."""
         ring, g = self.rings[i], self.geometry
-        assert 0 <= ring.in_flight <= g.slots
+        assert 0 <= ring.posted - ring.acked <= g.slots
         assert ring.posted <= ring.filled <= ring.posted + g.slots
         if g.members == 1:
             return
         assert ring.finished_count == self.finished_chunks[i]
-        for bucket in range(ring.buckets_complete):
+        for bucket in range(buckets_complete(ring)):
             assert ring.finished_count >= g.finished_end[bucket]
         contributors = self.rings[: self.members - self.zeros]
         if ring.finished and ring.contributing and len(contributors) > 1:
@@ -266,3 +266,10 @@ class World:
             expected = self.sums(bucket)
             for i in range(self.members):
                 assert self.output[i][bucket] == expected, (i, bucket)
+
+
+def buckets_complete(ring: Ring) -> int:
+    """Count the leading buckets that are reduced at this rank."""
+    if ring.geometry.members == 1:
+        return ring.ready
+    return sum(end <= ring.consumed for end in ring.geometry.bucket_end[: ring.ready])

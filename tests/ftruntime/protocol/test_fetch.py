@@ -55,6 +55,10 @@ def asked(out: list[Effect]) -> list[tuple[int, int]]:
     return pairs
 
 
+def outstanding(fetch: Fetch) -> dict[MemberId, int]:
+    return {member: len(source.asked) for member, source in fetch._donors.items()}
+
+
 def staged(out: list[Effect]) -> list[int]:
     return [effect.index for effect in out if isinstance(effect, Stage)]
 
@@ -74,8 +78,8 @@ def test_start_spreads_ranges_over_the_donors_and_sets_one_timer():
     fetch, out = started()
     assert asked(out) == [(1, 0), (2, 1), (1, 2), (2, 3)]
     assert [e for e in out if isinstance(e, SetTimer)] == [SetTimer("range", TAG, TIMEOUT)]
-    assert fetch.outstanding() == {A: 2, B: 2}
-    assert fetch.donors == (A, B) and fetch.fetched == 0 and not fetch.complete
+    assert outstanding(fetch) == {A: 2, B: 2}
+    assert tuple(fetch._donors) == (A, B) and fetch.fetched == 0 and not fetch.complete
 
 
 def test_a_faster_donor_is_asked_for_more_ranges():
@@ -84,7 +88,7 @@ def test_a_faster_donor_is_asked_for_more_ranges():
     for index in (0, 2, 4, 5):
         fetch.data(answer(A, index), 1.0, out)
     assert [replica for replica, _ in asked(out)] == [1, 1, 1, 1]
-    assert fetch.outstanding() == {A: 2, B: 2}
+    assert outstanding(fetch) == {A: 2, B: 2}
 
 
 def test_a_fetch_completes_with_its_last_range_and_ignores_later_data():
@@ -93,7 +97,7 @@ def test_a_fetch_completes_with_its_last_range_and_ignores_later_data():
     for index in range(3):
         assert not fetch.complete
         fetch.data(answer(A, index), 1.0, out)
-    assert fetch.complete and staged(out) == [0, 1, 2] and fetch.outstanding() == {A: 0}
+    assert fetch.complete and staged(out) == [0, 1, 2] and outstanding(fetch) == {A: 0}
     rest: list[Effect] = []
     fetch.data(answer(A, 1), 1.0, rest)
     fetch.timer(TAG, 5.0, rest)
@@ -117,9 +121,9 @@ def test_a_fetch_completes_with_its_last_range_and_ignores_later_data():
 )
 def test_stale_or_invalid_range_data_is_ignored(message):
     fetch, _ = started()
-    before, out = fetch.outstanding(), []
+    before, out = outstanding(fetch), []
     fetch.data(message, 1.0, out)
-    assert out == [] and fetch.fetched == 0 and fetch.outstanding() == before
+    assert out == [] and fetch.fetched == 0 and outstanding(fetch) == before
 
 
 def test_stale_refusal_and_stale_loss_have_no_effect():
@@ -128,7 +132,7 @@ def test_stale_refusal_and_stale_loss_have_no_effect():
     fetch.not_here(NotHere("another", A.replica, A.incarnation), 1.0, out)
     fetch.not_here(gone(MemberId(A.replica, A.incarnation + 1)), 1.0, out)
     fetch.donor_lost(A.replica, A.incarnation + 1, 1.0, out)
-    assert out == [] and fetch.outstanding() == {A: 2, B: 2}
+    assert out == [] and outstanding(fetch) == {A: 2, B: 2}
 
 
 def test_a_duplicate_range_is_staged_once():
@@ -160,16 +164,16 @@ def test_a_corrupt_range_is_requested_again_from_the_only_donor():
 def test_a_donors_window_halves_after_a_failure_and_reopens_after_an_intact_range():
     fetch, _ = started(donors=(A,), ranges=20, window=4)
     fetch.data(answer(A, 0, intact=False), 1.0, [])
-    assert fetch.outstanding() == {A: 3}, "allowance is 2 now: nothing new"
+    assert outstanding(fetch) == {A: 3}, "allowance is 2 now: nothing new"
     fetch.data(answer(A, 1), 1.0, [])
-    assert fetch.outstanding() == {A: 4}
+    assert outstanding(fetch) == {A: 4}
 
 
 def test_a_donor_is_dropped_after_repeated_failures_and_its_ranges_are_reassigned():
     fetch, _ = started(ranges=40, window=8, max_strikes=2)
     fetch.data(answer(A, 0, intact=False), 1.0, [])
     fetch.data(answer(A, 2, intact=False), 1.0, [])
-    assert fetch.outstanding() == {A: 0, B: 8}
+    assert outstanding(fetch) == {A: 0, B: 8}
     out: list[Effect] = []
     for index in range(1, 16, 2):
         fetch.data(answer(B, index), 1.0, out)
@@ -179,12 +183,12 @@ def test_a_donor_is_dropped_after_repeated_failures_and_its_ranges_are_reassigne
 def test_refusal_makes_a_donor_unusable_until_a_plan_names_it_again():
     fetch, _ = started()
     fetch.not_here(gone(A), 1.0, [])
-    assert fetch.outstanding() == {A: 0, B: 2} and not fetch.starved
+    assert outstanding(fetch) == {A: 0, B: 2} and not fetch.starved
     fetch.not_here(gone(B), 1.0, [])
     assert fetch.starved
     out: list[Effect] = []
     fetch.donors_changed((A, B), 2.0, out)
-    assert not fetch.starved and fetch.outstanding() == {A: 2, B: 2}
+    assert not fetch.starved and outstanding(fetch) == {A: 2, B: 2}
     assert sorted(index for _, index in asked(out)) == [0, 1, 2, 3]
 
 
@@ -194,7 +198,7 @@ def test_a_fetch_without_donors_starves_and_a_new_plan_resumes_it():
     fetch.donor_lost(A.replica, A.incarnation, 1.0, [])
     assert not fetch.starved
     fetch.donor_lost(B.replica, B.incarnation, 1.0, [])
-    assert fetch.starved and fetch.donors == () and fetch.fetched == 1
+    assert fetch.starved and tuple(fetch._donors) == () and fetch.fetched == 1
     out: list[Effect] = []
     fetch.donors_changed((C,), 2.0, out)
     for index in range(1, 6):
@@ -217,9 +221,9 @@ def test_a_donors_failures_count_across_plans_unless_no_other_donor_is_left():
     fetch, _ = started(ranges=40, max_strikes=1)
     fetch.data(answer(A, 0, intact=False), 1.0, [])
     fetch.donors_changed((A, B), 2.0, [])
-    assert fetch.outstanding()[A] == 0
+    assert outstanding(fetch)[A] == 0
     fetch.donors_changed((A,), 3.0, [])
-    assert fetch.outstanding() == {A: 2}
+    assert outstanding(fetch) == {A: 2}
 
 
 def test_a_fetch_that_starts_without_donors_is_starved():
@@ -256,14 +260,14 @@ def test_a_late_corrupt_answer_does_not_cause_a_third_request():
     out: list[Effect] = []
     fetch.timer(TAG, TIMEOUT, out)
     fetch.data(answer(A, 0, intact=False), 6.0, out)
-    assert asked(out) == [(2, 0)] and fetch.outstanding() == {A: 0, B: 1, C: 0}
+    assert asked(out) == [(2, 0)] and outstanding(fetch) == {A: 0, B: 1, C: 0}
 
 
 def test_a_slow_sole_donor_is_not_asked_twice_for_a_range():
     fetch, _ = started(donors=(A,), ranges=2, max_strikes=2)
     out: list[Effect] = []
     fetch.timer(TAG, TIMEOUT, out)
-    assert asked(out) == [] and fetch.outstanding() == {A: 2}, "one strike, whatever the number of ranges"
+    assert asked(out) == [] and outstanding(fetch) == {A: 2}, "one strike, whatever the number of ranges"
     fetch.timer(TAG, 2 * TIMEOUT, out)
     assert fetch.starved
     late: list[Effect] = []
@@ -276,7 +280,7 @@ def test_a_fetch_has_one_timer_at_a_time_and_ignores_those_of_other_fetches():
     fetch, _ = started()
     out: list[Effect] = []
     fetch.timer(TAG - 1, TIMEOUT, out)
-    assert out == [] and fetch.outstanding() == {A: 2, B: 2}
+    assert out == [] and outstanding(fetch) == {A: 2, B: 2}
     fetch.donors_changed((A, B, C), 1.0, out)
     assert not any(isinstance(e, SetTimer) for e in out)
     fetch.timer(TAG, 2.0, out)
@@ -319,7 +323,7 @@ def test_a_clone_of_a_fetch_is_independent():
     fetch.data(answer(A, 0), 1.0, [])
     fetch.data(answer(B, 1, intact=False), 1.0, [])
     fetch.donor_lost(B.replica, B.incarnation, 1.0, [])
-    assert twin.fetched == 0 and twin.outstanding() == {A: 2, B: 2}
+    assert twin.fetched == 0 and outstanding(twin) == {A: 2, B: 2}
     out: list[Effect] = []
     for index in range(6):
         twin.data(answer(A, index), 1.0, out)
@@ -346,7 +350,7 @@ class World:
 
     def absorb(self, out: list[Effect]) -> None:
         """Carry effects out in order, checking the promises that hold at every one of them."""
-        by_replica = {donor.replica: donor for donor in self.fetch.donors}
+        by_replica = {donor.replica: donor for donor in tuple(self.fetch._donors)}
         for effect in out:
             if isinstance(effect, Stage):
                 assert effect.index not in self.arrived, "staged twice"
@@ -357,7 +361,7 @@ class World:
             assert index not in self.arrived, "asked for what has arrived"
             self.queues.setdefault(by_replica[replica], []).append(index)
         assert self.timers <= 1, "one timer at a time"
-        assert all(n <= self.window for n in self.fetch.outstanding().values())
+        assert all(n <= self.window for n in outstanding(self.fetch).values())
         assert self.fetch.fetched == len(self.arrived)
 
     def answer(self, donor: MemberId, now: float, intact: bool = True) -> None:
@@ -410,7 +414,7 @@ def successors(world: World, faults: int) -> list[World]:
             twin.faults += 1
             twin.answer(donor, 1.0, intact=False)
     if world.faults < faults:
-        for donor in world.fetch.donors if world.busy() else ():
+        for donor in tuple(world.fetch._donors) if world.busy() else ():
             following.append(twin := world.clone())
             twin.faults += 1
             twin.lose(donor, 1.0)
@@ -455,7 +459,7 @@ def test_random_faults_never_lose_or_repeat_a_range(ranges, window, max_strikes,
     kinds = ["answer", "answer", "answer", "corrupt", "lose", "refuse", "fire", "replan", "stray"]
     for kind in data.draw(st.lists(st.sampled_from(kinds), min_size=20, max_size=80)):
         now += data.draw(st.sampled_from([0.0, 1.0, TIMEOUT]))
-        busy, named, out = world.busy(), sorted(world.fetch.donors), []
+        busy, named, out = world.busy(), sorted(tuple(world.fetch._donors)), []
         if kind in ("answer", "corrupt") and busy:
             world.answer(data.draw(st.sampled_from(busy)), now, intact=kind == "answer")
         elif kind == "lose" and named:

@@ -97,7 +97,7 @@ def test_no_replica_leaves_during_a_rollback():
 
 def test_a_replica_that_is_not_registered_yet_leaves_at_once():
     leader, out = Leader(CONFIG, 0, nonce(0), 0), []
-    leader.started(0, out)
+    leader.session.start(0, out)
     leader.leave(out)
     assert any(getattr(effect, "reason", "") == TAKEN_OUT for effect in out)
 

@@ -1,5 +1,8 @@
 """Tests ``Rank``, the state machine of one process: a member, and at position 0 also the replica's leader."""
 
+import inspect
+import re
+
 import pytest
 
 from ftruntime.protocol import events as e
@@ -18,7 +21,7 @@ from ftruntime.protocol.effects import (
 )
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
 from ftruntime.protocol.events import Event
-from ftruntime.protocol.rank import _EVENTS, LEADER_TIMERS, Rank
+from ftruntime.protocol.rank import MEMBER_TIMERS, Rank
 from tests.tools.explore.bookkeeping import simplify
 from tests.tools.explore.copies import clone
 
@@ -77,9 +80,16 @@ def test_a_whole_round_runs_from_events_alone():
     assert [x.plan.round for x in of(Launch, out)] == [ROUND + 1]
 
 
+LEADER_TIMERS = """store renew poll close grace rest round late silent answers order roll recheck stalled
+    linger save alone tap turn""".split()
+
+
 def test_every_event_type_has_a_handler():
     kinds = {kind for kind in vars(e).values() if isinstance(kind, type) and issubclass(kind, Event)}
-    assert set(_EVENTS) | {e.Received, Event} == kinds
+    handled = re.findall(
+        r"(?:is|case|isinstance\(event,) e\.(\w+)", inspect.getsource(inspect.getmodule(Rank))
+    )
+    assert {getattr(e, name) for name in handled} | {Event} == kinds
 
 
 @pytest.mark.parametrize(
@@ -118,7 +128,7 @@ def test_every_timer_name_has_a_handler(name):
     rank, _ = leading()
     assert not rank.awaits(name, 99) or name in ("renew", "poll")
     rank.step(e.TimerFired(name, 99), 1.0)
-    assert (name in LEADER_TIMERS) is (name not in ("chunk", "range"))
+    assert (name in MEMBER_TIMERS) is (name in ("chunk", "range"))
 
 
 def unnumbered(effects):

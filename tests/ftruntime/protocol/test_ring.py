@@ -12,6 +12,7 @@ from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.messages import Ack, Chunk, Join, Probe, Waiting
 from ftruntime.protocol.ring import RING_SLOTS, TRANSITIONS, Cause, Ring, RingState
 from ftruntime.protocol.ring_timeouts import WAIT_MOVES, WaitEvent, WaitState
+from tests.ftruntime.protocol.ring_world import buckets_complete
 
 LEFT, ME, RIGHT = MemberId(1, 11), MemberId(2, 22), MemberId(3, 33)
 TO_LEFT, TO_RIGHT = (1, 5), (3, 5)
@@ -114,7 +115,7 @@ def test_a_ring_of_one_member_sends_no_message():
     rank = Rank(members=1, buckets=(3, 0))
     assert rank.do("start") == [] and rank.ring.state is RingState.RUNNING
     assert rank.do("bucket_ready", 0) == []
-    assert (rank.ring.finished_count, rank.ring.buckets_complete, rank.ring.complete) == (3, 1, False)
+    assert (rank.ring.finished_count, buckets_complete(rank.ring), rank.ring.complete) == (3, 1, False)
     rank.do("bucket_ready", 1)
     assert rank.ring.finished and rank.ring.finished_count == 4
     assert rank.do("timer", now=999.0) == []
@@ -176,10 +177,10 @@ def test_a_round_without_faults_posts_and_acknowledges_every_chunk():
     assert rank.do("bucket_ready", 0) == [post(-1, 0)]
     assert rank.do("handle", 1, Chunk(7, 11, 0, False)) == [post(0, 1)]
     assert rank.do("handle", 1, Chunk(7, 11, 1, False)) == [post(1, 2), ack(2)]
-    assert rank.ring.finished_count == 1 and rank.ring.buckets_complete == 0
+    assert rank.ring.finished_count == 1 and buckets_complete(rank.ring) == 0
     assert rank.do("chunk", 2, True) == [post(2, 3, push=True), ack(3)]
     assert rank.do("chunk", 3, False) == [post(3, -1, send=False), ack(4)]
-    assert rank.ring.complete and not rank.ring.finished and rank.ring.in_flight == 4
+    assert rank.ring.complete and not rank.ring.finished and rank.ring.posted - rank.ring.acked == 4
     assert rank.do("handle", 3, Ack(7, 33, 4)) == [] and rank.ring.finished
 
 
@@ -304,7 +305,7 @@ def test_an_ack_from_before_the_reconnect_counts():
     rank.do("transient", 3, "flap")
     rank.do("reconnected", 3)
     rank.do("transient", 3, "flap")
-    assert rank.do("ack", 2) == [] and rank.ring.in_flight == 0
+    assert rank.do("ack", 2) == [] and rank.ring.posted - rank.ring.acked == 0
 
 
 def test_a_gap_in_the_chunks_breaks_the_link_and_the_new_one_resumes_at_the_ack():
@@ -335,7 +336,7 @@ def test_retries_are_bounded(peer):
     rank.do("reconnected", peer)
     assert rank.do("transient", peer, "flap") == []
     assert rank.ring.failure.error_class is ErrorClass.PEER_LOST
-    assert rank.ring.failure.accused == (peer,) and rank.ring.wait_state is WaitState.FAILED
+    assert rank.ring.failure.accused == (peer,) and wait_state(rank.ring) is WaitState.FAILED
     assert rank.ring.failure.reason == f"replica {peer} failed after 1 retries: flap"
 
 
@@ -372,6 +373,11 @@ def test_only_the_first_failure_is_reported():
 # -- patience --------------------------------------------------------------------------------------
 
 
+def wait_state(ring):
+    ring._settle()
+    return ring._wait_state
+
+
 def test_the_wait_state_table_covers_every_state_and_event():
     assert {(m, s) for m in (WaitState.ON_TIME, WaitState.LATE) for s in WaitEvent} - {
         (WaitState.ON_TIME, WaitEvent.PROGRESS)
@@ -383,12 +389,12 @@ def test_progress_restarts_the_chunk_timeout():
     rank.do("chunk", 0, False, now=40.0)
     assert (
         rank.do("timer", now=60.0) == [SetTimer("chunk", 7, 40.0)]
-        and rank.ring.wait_state is WaitState.ON_TIME
+        and wait_state(rank.ring) is WaitState.ON_TIME
     )
     assert rank.do("timer", now=100.0) == [Send(TO_LEFT, Probe(7, 22)), SetTimer("chunk", 7, 60.0)]
-    assert rank.ring.wait_state is WaitState.LATE
+    assert wait_state(rank.ring) is WaitState.LATE
     rank.do("chunk", 1, False, now=110.0)
-    assert rank.ring.wait_state is WaitState.ON_TIME and rank.do("timer", now=160.0) == [
+    assert wait_state(rank.ring) is WaitState.ON_TIME and rank.do("timer", now=160.0) == [
         SetTimer("chunk", 7, 10.0)
     ]
 

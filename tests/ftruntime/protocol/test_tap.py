@@ -152,9 +152,9 @@ def test_a_lost_catcher_is_forgotten_and_a_stale_loss_is_ignored():
     source = make_source((L, M))
     acked(source, ack(L, 0))
     source.learner_lost(L.replica, L.incarnation - 1)
-    assert source.learners == (L, M)
+    assert tuple(source._learners) == (L, M)
     source.learner_lost(L.replica, L.incarnation)
-    assert source.learners == (M,)
+    assert tuple(source._learners) == (M,)
     assert finished(source, 5) == []
     assert acked(source, ack(L, 0)) == [Send(TO_L, END)], "it lives after all, and must not wait"
     assert ended(source) == [Send(TO_M, END)]
@@ -193,7 +193,7 @@ def test_a_sink_stores_chunks_in_order_and_acknowledges_twice_a_window_and_at_th
     received(sink, tap(2), tap(3))
     assert not sink.complete
     assert received(sink, tap(4)) == [StoreTap(ROUND, 4), Send(TO_SOURCE, ack(L, 5))]
-    assert sink.complete and sink.broken is None and sink.stored == 5
+    assert sink.complete and sink.broken is None and sink._stored == 5
 
 
 def test_a_window_of_one_acknowledges_every_chunk():
@@ -221,7 +221,7 @@ def test_a_round_without_chunks_is_complete_at_once():
 )
 def test_stale_chunks_have_no_effect(message, source):
     sink = make_sink()
-    assert received(sink, message, source=source) == [] and sink.broken is None and sink.stored == 0
+    assert received(sink, message, source=source) == [] and sink.broken is None and sink._stored == 0
 
 
 def test_a_sink_ignores_duplicates_and_breaks_at_a_gap():
@@ -270,7 +270,7 @@ def test_clones_of_tap_ends_are_independent():
     finished(source, 5)
     received(sink, tap(0), tap(2))
     assert finished(twin_source, 1) == posts(TO_L, 0)
-    assert twin_sink.broken is None and twin_sink.stored == 0
+    assert twin_sink.broken is None and twin_sink._stored == 0
 
 
 # -- both ends ------------------------------------------------------------------------------
@@ -355,7 +355,7 @@ class World:
                 sink.chunk(SOURCE.replica, message, out)
             else:
                 sink.end(SOURCE.replica, message)
-        assert [e.index for e in out if isinstance(e, StoreTap)] == list(range(before, sink.stored))
+        assert [e.index for e in out if isinstance(e, StoreTap)] == list(range(before, sink._stored))
         self.up[learner] += [e.message for e in out if isinstance(e, Send)]
 
     def check_end(self) -> None:

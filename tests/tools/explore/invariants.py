@@ -66,7 +66,7 @@ class Invariants:
         if records != store.records or client.members.leased != set(store.leases):
             return (f"{who}, and is wrong about records or leases",)
         session = node.rank.leader.session
-        wish = session.put_off if client.leased(session.me) else None
+        wish = session._put_off if client.leased(session.me) else None
         if wish is not None and isinstance(evaluate(self._job.config, client, wish, session.me), Next):
             return (f"{who}, and could {wish.want.name.lower()}, but waits",)
         return ()

@@ -314,7 +314,7 @@ class World:
             case f.Abort():
                 device.abort(effect.round)
             case f.Drop():
-                device.drop(effect.round, self.ranks[at].member.awaits_gradients(effect.round))
+                device.drop(effect.round, self.ranks[at].member._unfinished == effect.round)
             case f.Freeze():
                 device.freeze(effect)
             case f.Release():
