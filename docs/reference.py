@@ -176,7 +176,7 @@ def _commands_below(context: click.Context) -> Iterator[str]:
 def commands() -> str:
     """Describe every command of ``fthsdp``, after a table of contents."""
     root = click.Context(main, info_name="fthsdp")
-    index = [(f"[{name}](#fthsdp-{name})", command.help) for name, command in COMMANDS.items()]
+    index = [(f"[{name}](#fthsdp-{name})", line) for name, line in COMMANDS.items()]
     return "\n\n".join([table(["command", "what it does"], index), *_commands_below(root)])
 
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import click
 
@@ -27,69 +27,38 @@ from ftruntime.system.command_line import BAD_INPUT, INTERRUPTED, OK, SHADOWED, 
 USE_COMPILED_CORE = ("emulate", "replay", "validate", "sweep")  # others patch or copy the classes of the core
 
 
-class Command(NamedTuple):
-    """Holds the import path of a command, as "module:function", and its line in the list of commands."""
-
-    target: str
-    help: str
-
-
-GROUPS: dict[str, dict[str, Command]] = {
+# Each command is the function of its name in the module of its name, in ``fthsdp/commands``.
+GROUPS: dict[str, dict[str, str]] = {
     "Train through failures": {
-        "launch": Command(
-            "fthsdp.commands.hosts:launch", "Run a training job, and restart the replicas that fail."
-        ),
-        "node": Command(
-            "fthsdp.commands.hosts:node", "Add this host to a launched job, to run ranks or as a spare."
-        ),
+        "launch": "Run a training job, and restart the replicas that fail.",
+        "node": "Add this host to a launched job, to run ranks or as a spare.",
     },
     "Test your script, without GPUs": {
-        "run": Command("fthsdp.commands.run:run", "Dry-run your script at full scale on mock GPUs."),
-        "crashtest": Command(
-            "fthsdp.commands.crashtest:crashtest",
-            "Inject faults, and compare each step with a run without any.",
-        ),
+        "run": "Dry-run your script at full scale on mock GPUs.",
+        "crashtest": "Inject faults, and compare each step with a run without any.",
     },
     "Plan a large job": {
-        "validate": Command(
-            "fthsdp.commands.validate:validate", "Forecast goodput from a YAML description; runs no script."
-        ),
-        "sweep": Command(
-            "fthsdp.commands.sweep:sweep", "Run validate for several settings, and find the best."
-        ),
+        "validate": "Forecast goodput from a YAML description; runs no script.",
+        "sweep": "Run validate for several settings, and find the best.",
     },
     "Operate a job": {
-        "status": Command("fthsdp.commands.status:status", "Show a job's step, replicas and failures."),
-        "tell": Command(
-            "fthsdp.commands.tell:tell", "Tell a job to save, stop, roll back or restart a replica."
-        ),
-        "checkpoints": Command("fthsdp.commands.checkpoints:checkpoints", "List and verify checkpoints."),
-        "check": Command(
-            "fthsdp.commands.check:check_run", "Check a finished job's event logs against the guarantees."
-        ),
-        "doctor": Command(
-            "fthsdp.commands.doctor:doctor", "Check the GPUs and the network of one or two hosts."
-        ),
+        "status": "Show a job's step, replicas and failures.",
+        "tell": "Tell a job to save, stop, roll back or restart a replica.",
+        "checkpoints": "List and verify checkpoints.",
+        "check": "Check a finished job's event logs against the guarantees.",
+        "doctor": "Check the GPUs and the network of one or two hosts.",
     },
     "Study the protocol": {
-        "emulate": Command(
-            "fthsdp.commands.emulate:emulate", "Simulate the protocol in virtual time, without your script."
-        ),
-        "replay": Command(
-            "fthsdp.commands.replay:replay", "Repeat an emulation, and check that its events are the same."
-        ),
-        "faults": Command(
-            "fthsdp.commands.faults:faults", "List the faults that can be injected, or generate random ones."
-        ),
+        "emulate": "Simulate the protocol in virtual time, without your script.",
+        "replay": "Repeat an emulation, and check that its events are the same.",
+        "faults": "List the faults that can be injected, or generate random ones.",
     },
     "Test fthsdp itself": {
-        "fuzz": Command("fthsdp.commands.fuzz:fuzz", "Fuzz the protocol with random faults."),
-        "conformance": Command(
-            "fthsdp.commands.conformance:conformance", "Compare reports of pytest --pyargs conformance."
-        ),
+        "fuzz": "Fuzz the protocol with random faults.",
+        "conformance": "Compare reports of pytest --pyargs conformance.",
     },
 }
-COMMANDS = {name: command for group in GROUPS.values() for name, command in group.items()}
+COMMANDS = {name: line for group in GROUPS.values() for name, line in group.items()}
 
 
 def to_write(context: click.Context, option: click.Parameter, path: Path | None) -> Path | None:
@@ -115,8 +84,8 @@ class Commands(click.Group):
     def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
         if name not in COMMANDS:
             return None
-        module, _, function = COMMANDS[name].target.partition(":")
-        command: click.Command = getattr(importlib.import_module(module), function)
+        module = "hosts" if name in ("launch", "node") else name  # these two share their options
+        command: click.Command = getattr(importlib.import_module(f"fthsdp.commands.{module}"), name)
         return command
 
     def resolve_command(
@@ -132,7 +101,7 @@ class Commands(click.Group):
         width = max(map(len, COMMANDS))
         for title, group in GROUPS.items():
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), command.help) for name, command in group.items()])
+                formatter.write_dl([(name.ljust(width), line) for name, line in group.items()])
 
     def main(
         self,

@@ -14,10 +14,10 @@ from ftruntime.system.files import read_bounded
 from ftruntime.system.formats import refusal_of_json
 
 
-@click.command("check")
+@click.command()
 @click.argument("folder", type=click.Path(path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
-def check_run(folder: Path, as_json: bool) -> int:
+def check(folder: Path, as_json: bool) -> int:
     """Check the event logs of a finished job against the guarantees. FOLDER is that of fthsdp launch.
 
     Weights and gradients are compared only if the script's Trainer has audit=True. A job of more than a few

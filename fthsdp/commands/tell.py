@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from ftruntime.control.leader_requests import Teller
+from ftruntime.control.leader_requests import tell_leaders
 from ftruntime.control.operator_orders import Operator, OrderFailed
 from ftruntime.launch.nodes.host_records import HostRecords
 from ftruntime.protocol.errors import ConfigError
@@ -111,7 +111,7 @@ def tell(
             sys.exit(_tell_hosts(Path(where), word, hosts))
         at = connect(where, job)
         if word in TO_LEADERS:
-            sys.exit(_tell_leaders(at, where, word, replicas))
+            sys.exit(_ask_leaders(at, where, word, replicas))
         operator = Operator(at, Path(where) if Path(where).is_dir() else None, os.environ)
         orders: dict[str, Callable[[], None]] = {
             "revive": lambda: operator.revive(replicas),
@@ -162,11 +162,11 @@ def _tell_hosts(folder: Path, word: str, hosts: tuple[str, ...]) -> int:
     return 0
 
 
-def _tell_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...]) -> int:
+def _ask_leaders(at: Connect, where: str, word: str, replicas: tuple[int, ...]) -> int:
     """Send the command ``word`` to the leaders, print their replies, and return the exit status."""
     if word == "rebuild":
         time.sleep(HEARD_S)  # a replica that has not reported by then is left out of the rebuild (!)
-    answers = Teller(at, word, replicas).tell()
+    answers = tell_leaders(at, word, replicas)
     for replica in sorted({*answers, *replicas}):
         said = answers.get(replica, "its address is not known")
         print(

@@ -8,10 +8,10 @@ from typing import Final
 from ftruntime.protocol import store as s
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
-from ftruntime.stores import DamagedLog, StoreCallbacks, at_rest, connect, where
+from ftruntime.stores import DamagedLog, StoreCallbacks, at_rest
 from ftruntime.stores.durable import LOG
 from ftruntime.stores.query import Connect, Unreachable, read_store
-from ftruntime.wire import Loop, PeerIdentity, checked_token
+from ftruntime.wire import Loop
 
 ASK_AGAIN_S: Final = 0.25
 ANSWER_S: Final = 10.0
@@ -35,9 +35,7 @@ class HeadChange:
         self._done = done
         self._writing = False
         self._over = False
-        callbacks = StoreCallbacks(self._answered, None, lambda endpoints: None)
-        who = PeerIdentity("observer", at.job)
-        self._client = connect(loop, where(at.store), checked_token(at.token), who, callbacks)
+        self._client = at.client(loop, "observer", StoreCallbacks(self._answered))
         self._calls = 0
         loop.after(seconds, self._give_up)
         self._read()

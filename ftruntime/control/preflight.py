@@ -1,6 +1,7 @@
 """Refuses to start a job that is running already, or whose store rejects its token or name."""
 
 import time
+from functools import partial
 from typing import Final
 
 from ftruntime.driver.peers.operator import OPERATOR, decode_reply
@@ -15,65 +16,50 @@ LEAVING_S: Final = 5.0  # for the processes of a launcher that has just ended
 POLL_S: Final = 0.25
 
 
-class _LeaderSearch:
-    """Dials the leaders that the store lists, and collects those that answer in ``found``. Raises ConfigError
-    if the store refuses the token or the job's name."""
+def _living_leaders(store: Where, token: bytes, job: str, only: Replica | None) -> dict[Replica, Endpoint]:
+    """Dial the leaders that the store lists, and return those that answer. Raises ConfigError if the store
+    refuses the token or the job's name."""
+    loop = Loop()
+    pending: list[RankEndpoint] = []
+    found: dict[Replica, Endpoint] = {}
 
-    def __init__(self, store: Where, token: bytes, job: str, only: Replica | None) -> None:
-        self._loop = Loop()
-        self._token = token
-        self._who = PeerIdentity(OPERATOR, job)
-        self._only = only
-        self._pending = 0
-        self.found: dict[Replica, Endpoint] = {}
-        callbacks = StoreCallbacks(lambda call, answer: None, None, self._listed)
-        self._client = connect(self._loop, store, token, PeerIdentity("observer", job), callbacks)
-        self._loop.after(ANSWER_S, self._loop.stop)
-        self._stop_if_refused()
-        self._loop.run()
-        self._client.close()
-        if is_refusal(self._client.reason):
-            raise ConfigError(f"the store at {store}: {self._client.reason}")
+    def listed(ranks: tuple[RankEndpoint, ...]) -> None:
+        for leader in (rank for rank in ranks if rank.position == 0 and only in (None, rank.replica)):
+            pending.append(leader)
+            callbacks = partial(connected, leader), partial(finished, leader)
+            Dial(loop, leader.endpoint, token, PeerIdentity(OPERATOR, job), decode_reply, *callbacks)
+        if not pending:
+            loop.stop()
 
-    def _stop_if_refused(self) -> None:
-        if is_refusal(self._client.reason):
-            self._loop.stop()
-        self._loop.after(POLL_S, self._stop_if_refused)
+    def connected(leader: RankEndpoint, connection: Connection, who: PeerIdentity) -> None:
+        connection.close()
+        if (who.replica, who.life) == (leader.replica, leader.life):
+            found[leader.replica] = leader.endpoint
+        finished(leader)
 
-    def _listed(self, ranks: tuple[RankEndpoint, ...]) -> None:
-        for rank in ranks:
-            if rank.position == 0 and self._only in (None, rank.replica):
-                self._pending += 1
-                self._dial(rank)
-        if not self._pending:
-            self._loop.stop()
+    def finished(leader: RankEndpoint, reason: str = "") -> None:
+        pending.remove(leader)
+        if not pending:
+            loop.stop()
 
-    def _dial(self, leader: RankEndpoint) -> None:
-        def connected(connection: Connection, who: PeerIdentity) -> None:
-            connection.close()
-            if (who.replica, who.life) == (leader.replica, leader.life):
-                self.found[leader.replica] = leader.endpoint
-            self._finished_one()
+    def stop_if_refused() -> None:
+        if is_refusal(client.reason):
+            loop.stop()
+        loop.after(POLL_S, stop_if_refused)
 
-        Dial(
-            self._loop,
-            leader.endpoint,
-            self._token,
-            self._who,
-            decode_reply,
-            connected,
-            lambda reason: self._finished_one(),
-        )
-
-    def _finished_one(self) -> None:
-        self._pending -= 1
-        if not self._pending:
-            self._loop.stop()
+    client = connect(loop, store, token, PeerIdentity("observer", job), StoreCallbacks(seats=listed))
+    loop.after(ANSWER_S, loop.stop)
+    stop_if_refused()
+    loop.run()
+    client.close()
+    if is_refusal(client.reason):
+        raise ConfigError(f"the store at {store}: {client.reason}")
+    return found
 
 
 def leaders_answer(store: Where, token: bytes, job: str) -> bool:
     """Return whether a leader of the job answers a connection. Raises ConfigError if the store refuses."""
-    return bool(_LeaderSearch(store, token, job, None).found)
+    return bool(_living_leaders(store, token, job, None))
 
 
 def refuse_second(store: Where, token: bytes, job: str, only: Replica | None = None) -> None:
@@ -82,7 +68,7 @@ def refuse_second(store: Where, token: bytes, job: str, only: Replica | None = N
     not an error.
     """
     deadline = time.monotonic() + LEAVING_S
-    while found := _LeaderSearch(store, token, job, only).found:
+    while found := _living_leaders(store, token, job, only):
         if time.monotonic() >= deadline:
             places = ", ".join(f"replica {replica} at {at}" for replica, at in sorted(found.items()))
             raise ConfigError(

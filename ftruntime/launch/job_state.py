@@ -15,10 +15,11 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.record import gone
-from ftruntime.stores import StoreCallbacks, Where, connect, where
+from ftruntime.stores import StoreCallbacks, StoreUnavailable, Where, where
 from ftruntime.stores.durable import LOG
 from ftruntime.stores.query import Connect
-from ftruntime.wire import Loop, PeerIdentity, checked_token
+from ftruntime.stores.where import read_content
+from ftruntime.wire import Loop, checked_token
 from ftruntime.wire.handshake import is_refusal
 
 from ..control.earlier_stop import REPEAT_S
@@ -48,10 +49,8 @@ class Absences:
         self._job = job
         self._leases_are_clean = False
         self._founds = founds
-        token = checked_token(at.token)
-        self._tell = partial(tell_leader, loop, token, at.job)
-        callbacks = StoreCallbacks(self._answered, None, job.see_leaders)
-        self._client = connect(loop, where(at.store), token, PeerIdentity("launcher", at.job), callbacks)
+        self._tell = partial(tell_leader, loop, at)
+        self._client = at.client(loop, "launcher", StoreCallbacks(self._answered, None, job.see_leaders))
         loop.soon(self._tick)
 
     def _tick(self) -> None:
@@ -103,17 +102,20 @@ def has_lost_store(folder: Path) -> bool:
 
 def read_head(at: Connect) -> Head | None:
     """Return the store's head, or None if it has none or does not answer at once."""
-    view = _read_view(where(at.store), checked_token(at.token), at.job, READ_S)[0]
-    return view.head if view else None
+    try:
+        return read_content(where(at.store), checked_token(at.token), at.job, READ_S)[0].head
+    except StoreUnavailable:
+        return None
 
 
 def await_view(store: Where, token: bytes, job: str) -> s.View:
     """Return the content of a store that may still be starting. Raises ConfigError and TimeoutError."""
     deadline = time.monotonic() + hang_seconds()
     while True:
-        view, reason = _read_view(store, token, job, REPEAT_S)
-        if view is not None:
-            return view
+        try:
+            return read_content(store, token, job, REPEAT_S)[0]
+        except StoreUnavailable as away:
+            (reason,) = away.args
         if is_refusal(reason):
             raise ConfigError(f"the store at {store}: {reason}")
         if time.monotonic() > deadline:
@@ -130,28 +132,3 @@ def count_lives_from(head: Head, lives: Path) -> None:
     """Let a new folder continue the counts of an external store, which refuses a life with an old number."""
     for replica, (incarnation, _) in enumerate(head.incarnations):
         durable(lives / f"replica-{replica}.lives", str(incarnation).encode())
-
-
-def _read_view(store: Where, token: bytes, job: str, seconds: float) -> tuple[s.View | None, str]:
-    """Return the store's content, or None and the reason."""
-    loop = Loop()
-    views: list[s.View] = []
-
-    def answered(call: int, view: s.Answer) -> None:
-        assert isinstance(view, s.View)
-        views.append(view)
-        loop.stop()
-
-    def ask() -> None:
-        if is_refusal(client.reason):
-            loop.stop()
-        client.ask(READ, s.Read(linearizable=True))
-        loop.after(READ_S / 10, ask)
-
-    callbacks = StoreCallbacks(answered, None, lambda endpoints: None)
-    client = connect(loop, store, token, PeerIdentity("observer", job), callbacks)
-    loop.after(seconds, loop.stop)
-    ask()
-    loop.run()
-    client.close()
-    return (views[0], "") if views else (None, client.reason or "it is silent")

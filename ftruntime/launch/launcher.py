@@ -37,9 +37,9 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Head
 from ftruntime.protocol.ids import Position, Replica
 from ftruntime.protocol.steering import stop
-from ftruntime.stores import StoreCallbacks, connect, where
+from ftruntime.stores import StoreCallbacks
 from ftruntime.stores.query import Connect
-from ftruntime.wire import Loop, PeerIdentity, Timer, checked_token
+from ftruntime.wire import Loop, Timer
 
 from ..control.earlier_stop import EarlierStop
 from ..control.leader_requests import tell_leader
@@ -106,10 +106,9 @@ class Launcher:
         self._calls = 0
         self._earlier_stop = EarlierStop(loop, self._ask, lambda: self._client.reason)
         self._store_outages = StoreOutages(loop, self._ask, self.reporter.lost_time)
-        token = checked_token(at.token)
         callbacks = StoreCallbacks(self._answered, self._watched, view.see_leaders)
-        self._client = connect(loop, where(at.store), token, PeerIdentity("launcher", at.job), callbacks)
-        self._tell = partial(tell_leader, loop, token, at.job)
+        self._client = at.client(loop, "launcher", callbacks)
+        self._tell = partial(tell_leader, loop, at)
         for replica in view:
             loop.soon(partial(self._start, replica))
         loop.after(REPORT_S, self._refresh_reports)

@@ -51,18 +51,21 @@ class DurableRegister:
     Raises DamagedLog and OSError.
     """
 
-    def __init__(self, folder: Path, history: bool = False) -> None:
-        folder.mkdir(parents=True, exist_ok=True)
+    def __init__(self, folder: Path | None, history: bool = False) -> None:
         self.register = Register()
         self.seats: Seats = {}
+        self._pending: list[LoggedRequest | LoggedEndpoint] = []
+        self._folder = folder  # without one, all stays in memory
+        if folder is None:
+            return
+        folder.mkdir(parents=True, exist_ok=True)
         self._claim = Claim(folder)  # before the log is read and its tail truncated (!)
         self._log = WriteAheadLog(folder / LOG)
-        self._pending: list[LoggedRequest | LoggedEndpoint] = []
         try:
             if history:
                 (folder / KEPT).touch()
             self._history = (folder / KEPT).exists()
-            for record in _decoded(self._log._replay(), self._log.path):
+            for record in _decoded(self._log.replay(), self._log.path):
                 self._redo(record)
         except DamagedLog, OSError:
             self.close()
@@ -105,13 +108,13 @@ class DurableRegister:
 
     def commit(self) -> None:
         """Write the buffered changes to disk, and compact the log if it is too long."""
-        if self._pending:
+        if self._pending and self._folder is not None:
             one = len(self._pending) == 1
             self._log.append(_encode(self._pending[0] if one else LoggedBatch(tuple(self._pending))))
-            self._pending.clear()
             if self._log.size > COMPACT and not self._history:
                 self._log.begin_anew(_encode(snapshot(self.register, self.seats)))
                 self._note_shortened()
+        self._pending.clear()
 
     def _note_shortened(self) -> None:
         """Tell the ranks that nobody can read their journals, if this is the store of a run's folder."""
@@ -120,8 +123,9 @@ class DurableRegister:
             note_loss(folder.parent / "journals", Loss.STORE_LOG)
 
     def close(self) -> None:
-        self._log.close()
-        self._claim.close()
+        if self._folder is not None:
+            self._log.close()
+            self._claim.close()
 
 
 def history_of(folder: Path) -> Iterator[LoggedRequest]:

@@ -61,13 +61,14 @@ def _broadcast(reply: Reply, guests: Iterable[_Guest], out: Outbox) -> None:
 class EmbeddedStore:
     """Serves the consensus store kept in ``folder`` at ``host``:``port`` (0: any port; see ``endpoint``).
 
+    A job without a launcher gives no folder, since its restart begins with a new store.
     Raises DamagedLog, and OSError when the folder or the address is unavailable.
     """
 
     def __init__(
         self,
         loop: Loop,
-        folder: Path,
+        folder: Path | None,
         token: bytes,
         job: str,
         host: str = "127.0.0.1",
@@ -76,7 +77,7 @@ class EmbeddedStore:
         job_id: str = "",
     ) -> None:
         self._loop = loop
-        self._durable = self._open(folder, history)
+        self._durable = DurableRegister(folder, history)
         self._durable.register.prolong(loop.now())
         self._guests: dict[_Guest, None] = {}  # ordered sets, so that a simulation can be replayed
         # By the rank that they watch, or None for all. A starting rank briefly watches itself.
@@ -98,11 +99,9 @@ class EmbeddedStore:
         self._folder = folder
         self._beat()
 
-    def _open(self, folder: Path, history: bool) -> DurableRegister:
-        return DurableRegister(folder, history)
-
     def _write_pulse(self) -> None:
-        write_pulse(self._folder, self._board.all())
+        if self._folder is not None:
+            write_pulse(self._folder, self._board.all())
 
     def _beat(self) -> None:
         self._write_pulse()

@@ -2,7 +2,7 @@
 
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +12,11 @@ from ftruntime.observe.report import Report
 from ftruntime.observe.status import status
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.store import View
-from ftruntime.stores import StoreUnavailable, read_status
-from ftruntime.stores import where as parsed
 from ftruntime.stores.messages import StatusReply, StatusRequest
+from ftruntime.stores.seam import Client, StoreCallbacks, StoreUnavailable
+from ftruntime.stores.where import connect as client_of
+from ftruntime.stores.where import etcd_backend, read_content
+from ftruntime.stores.where import where as parsed
 from ftruntime.system.files import read_bounded
 from ftruntime.system.formats import refusal_of_json
 from ftruntime.wire import (
@@ -44,6 +46,11 @@ class Connect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     store: str
     job: str
     token: str
+
+    def client(self, loop: Loop, kind: str, callbacks: StoreCallbacks) -> Client:
+        """Connect to the store as a peer of that ``kind``. Raises ConfigError."""
+        who = PeerIdentity(kind, self.job)
+        return client_of(loop, parsed(self.store), checked_token(self.token), who, callbacks)
 
     def write(self, folder: Path) -> None:
         """Write ``connect.json`` in ``folder`` atomically, readable only by its owner. Raises OSError."""
@@ -107,14 +114,14 @@ def read_store(at: Connect, seconds: float = 5.0) -> tuple[View, tuple[Report, .
     who = PeerIdentity("observer", at.job)
     try:
         if store.kind == "embedded":
-            found = _looked(store.endpoints[0], token, who, seconds)
-        else:
-            found = read_status(store, token, who, seconds)
+            return _looked(store.endpoints[0], token, who, seconds)
+        if store.kind == "etcd":
+            return etcd_backend(store, token, who, watches=False).look()
+        return read_content(store, token, at.job, seconds, with_reports=True)
     except StoreUnavailable as away:
         refuses = "etcdserver:" in str(away)
         problem = f"refuses: {away}" if refuses else f"does not answer: {away}; has the job ended?"
         raise Unreachable(f"the store at {at.store} (job {at.job!r}) {problem}") from None
-    return found
 
 
 def _looked(
@@ -122,25 +129,31 @@ def _looked(
 ) -> tuple[View, tuple[Report, ...]]:
     """Return the content and the status reports of an embedded store. Raises StoreUnavailable."""
     loop = Loop()
-    found: list[StatusReply] = []
-    why: list[str] = []
+    found: list[StatusReply | str] = []
 
-    def failed(reason: str) -> None:
-        why.append(reason)
+    def end(outcome: StatusReply | str) -> None:
+        found.append(outcome)
         loop.stop()
 
-    def met(connection: Connection, who: PeerIdentity) -> Handlers:
-        def answered(message: StatusReply, payload: object) -> None:
-            found.append(message)
-            connection.close()
-            loop.stop()
-
-        connection.send(Frame(StatusRequest()))
-        return Handlers(answered, failed)
-
-    loop.after(seconds, lambda: failed(f"no answer within {seconds:g} s"))
-    Dial(loop, endpoint, token, who, decode_looked, met, failed)
+    loop.after(seconds, lambda: end(f"no answer within {seconds:g} s"))
+    Dial(loop, endpoint, token, who, decode_looked, asking(StatusRequest(), end, end), end)
     loop.run()
-    if not found:
-        raise StoreUnavailable(why[0])
+    if isinstance(found[0], str):
+        raise StoreUnavailable(found[0])
     return found[0].view, found[0].reports
+
+
+def asking(
+    request: msgspec.Struct, answered: Callable[[Any], object], lost: Callable[[str], object]
+) -> Callable[[Connection, PeerIdentity], Handlers]:
+    """Return a callback for ``Dial`` that sends ``request``, and hangs up at the first reply."""
+
+    def met(connection: Connection, who: PeerIdentity) -> Handlers:
+        def replied(reply: Any, payload: object) -> None:
+            connection.close()
+            answered(reply)
+
+        connection.send(Frame(request))
+        return Handlers(replied, lost)
+
+    return met

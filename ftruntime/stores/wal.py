@@ -36,12 +36,8 @@ class WriteAheadLog:
         self._file = -1
         self.size = 0
 
-    def replay(self) -> list[bytes]:
-        """Return all records, oldest first, and open the log for appending. Raises DamagedLog."""
-        return list(self._replay())
-
-    def _replay(self) -> Iterator[bytes]:
-        """Yield the records one at a time. The log is open for appending once all have been taken."""
+    def replay(self) -> Iterator[bytes]:
+        """Yield the records, and then open the log for appending. Raises DamagedLog."""
         self._file = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
         end = len(MAGIC)
         with self.path.open("rb", buffering=_PIECE_BYTES) as file:

@@ -1,5 +1,6 @@
 """Parses FTHSDP_STORE, and connects to the consensus store that it names, built in or plugged in."""
 
+import contextlib
 import importlib.util
 import re
 from typing import Final
@@ -13,6 +14,7 @@ from ftruntime.protocol.ids import Address
 from ftruntime.protocol.sizes import is_whole_number
 from ftruntime.system import plugins
 from ftruntime.wire import Endpoint, Loop, PeerIdentity
+from ftruntime.wire.handshake import is_refusal
 
 from .client import EmbeddedClient
 from .seam import Client, StoreCallbacks, StoreFactory, StoreOptions, StoreUnavailable
@@ -110,7 +112,7 @@ def connect(
     if at.kind == "embedded":
         return EmbeddedClient(loop, at.endpoints[0], token, who, ears, source, of, at.path[1:])
     if at.kind == "etcd":
-        return ThreadedClient(loop, ears, _etcd(at, token, who, ears.change is not None, of))
+        return ThreadedClient(loop, ears, etcd_backend(at, token, who, ears.change is not None, of))
     client = _factory(at.kind)(loop, StoreOptions(at.endpoints, at.path, who.job, token), ears)
     if missing := [name for name in _CLIENT if not hasattr(client, name)]:
         raise ConfigError(
@@ -120,36 +122,38 @@ def connect(
     return client
 
 
-def _etcd(at: Where, token: bytes, who: PeerIdentity, watches: bool, of: Address | None = None) -> Backend:
+def etcd_backend(
+    at: Where, token: bytes, who: PeerIdentity, watches: bool, of: Address | None = None
+) -> Backend:
     """Return the back end of an etcd. Without ``watches`` it follows only ranks' endpoints."""
     from .etcd import EtcdBackend
 
     return EtcdBackend(at.endpoints, token, who.job, watches, max(0, who.replica), of)
 
 
-def read_status(
-    at: Where, token: bytes, who: PeerIdentity, seconds: float
+def read_content(
+    at: Where, token: bytes, job: str, seconds: float, with_reports: bool = False
 ) -> tuple[store.View, tuple[Report, ...]]:
-    """Return a store's content and, if that kind of store has them, status reports. Raises
-    StoreUnavailable."""
-    if at.kind == "etcd":
-        return _etcd(at, token, who, watches=False).look()
+    """Return a store's content, which is awaited for ``seconds`` unless the store refuses this client. Only
+    a ``ThreadedClient`` can add the status reports. Raises StoreUnavailable."""
     loop = Loop()
-    answers: dict[int, store.Answer] = {}
-    client = connect(loop, at, token, who, StoreCallbacks(answers.__setitem__, None, lambda seats: None))
+    answers: list[store.Answer] = []
+
+    def answered(call: int, answer: store.Answer) -> None:
+        answers.append(answer)
+        loop.stop()
 
     def ask(call: int) -> None:
-        client.ask(call, store.Read(True))
+        if is_refusal(client.reason):
+            loop.stop()
+        client.ask(call, store.Read(linearizable=True))
         loop.after(ASK_AGAIN_S, lambda: ask(call + 1))
 
-    try:
-        deadline = loop.now() + seconds
+    client = connect(loop, at, token, PeerIdentity("observer", job), StoreCallbacks(answered))
+    with contextlib.closing(client):
+        loop.after(seconds, loop.stop)
         ask(1)
-        while not answers and loop.now() < deadline:
-            loop.turn()
-        view = next(iter(answers.values()), None)
-        if not isinstance(view, store.View):
+        loop.run()
+        if not (answers and isinstance(view := answers[0], store.View)):
             raise StoreUnavailable(client.reason or f"no answer within {seconds:g} s")
-        return client.look() if isinstance(client, ThreadedClient) else (view, ())
-    finally:
-        client.close()
+        return client.look() if with_reports and isinstance(client, ThreadedClient) else (view, ())

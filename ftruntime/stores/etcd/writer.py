@@ -8,6 +8,7 @@ import math
 from typing import Any, Final, NamedTuple
 
 from aetcd import rpc
+from msgspec.structs import astuple
 
 from ftruntime.protocol import store as s
 from ftruntime.protocol.head import Head, follows
@@ -93,8 +94,10 @@ class Writer:
         """Return the operations that end the leases of earlier incarnations and block their writes."""
         out = []
         for life in lives:
-            out.append(self._book.put(self._keys.key("register", "life", *_pair(life))))
-            out += [_delete(self._keys.before("register", kind, *_pair(life))) for kind in ("life", "lease")]
+            out.append(self._book.put(self._keys.key("register", "life", *astuple(life))))
+            out += [
+                _delete(self._keys.before("register", kind, *astuple(life))) for kind in ("life", "lease")
+            ]
         return out
 
     # -- records and leases --------------------------------------------------------------------
@@ -103,17 +106,17 @@ class Writer:
         """Write a member's record, and delete the records of its earlier incarnations. An unregistered
         process (incarnation 0) deletes nothing and is never refused."""
         member = request.record.member
-        write = self._book.put(self._keys.key("register", "record", *_pair(member)), request.record)
+        write = self._book.put(self._keys.key("register", "record", *astuple(member)), request.record)
         if member.incarnation == 0:
             self._line.transact([], [write])
             return s.PutDone(False)
-        older = _delete(self._keys.before("register", "record", *_pair(member)))
+        older = _delete(self._keys.before("register", "record", *astuple(member)))
         return s.PutDone(not self._as_latest(member, [write, older]).succeeded)
 
     def renew(self, request: s.Renew) -> s.Renewed:
         """Keep alive the etcd lease that holds the member's key, or take a new one if the key is gone."""
         member, seconds = request.member, math.ceil(request.ttl)
-        key = self._keys.key("register", "lease", *_pair(member))
+        key = self._keys.key("register", "lease", *astuple(member))
         asked = self._as_latest(member, [self._get(key, keys_only=True)])
         if not asked.succeeded:
             return s.Renewed(True)
@@ -128,7 +131,7 @@ class Writer:
     def expire(self, request: s.Expire) -> s.Expired:
         """End a member's lease by deleting its key. The etcd lease that held the key expires by itself."""
         self._leases.pop(request.member, None)
-        key = self._keys.key("register", "lease", *_pair(request.member))
+        key = self._keys.key("register", "lease", *astuple(request.member))
         self._line.transact([], [_delete((key.encode(), b""))])
         return s.Expired()
 
@@ -141,7 +144,7 @@ class Writer:
     def _as_latest(self, member: MemberId, then: list[Any]) -> Any:
         """Run the operations ``then``, unless a later life has registered or has a record or a lease."""
         kinds = ("life", "record", "lease")
-        return self._unless([self._keys.after("register", kind, *_pair(member)) for kind in kinds], then)
+        return self._unless([self._keys.after("register", kind, *astuple(member)) for kind in kinds], then)
 
     def _unless(self, later: list[tuple[bytes, bytes]], then: list[Any]) -> Any:
         """Run the operations ``then`` in a transaction, unless the key ranges ``later`` contain a key.
@@ -170,7 +173,3 @@ def _range(keys: tuple[bytes, bytes]) -> Any:
 
 def _delete(keys: tuple[bytes, bytes]) -> Any:
     return rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=keys[0], range_end=keys[1]))
-
-
-def _pair(member: MemberId) -> tuple[int, int]:
-    return member.replica, member.incarnation

@@ -10,24 +10,11 @@ from ftruntime.wire.fork import disconnect_port_in_children
 BACKLOG: Final = 2048  # thousands of ranks may come at once
 
 
-def listening(host: str, port: int = 0) -> socket.socket:
-    """Return a listening socket. Raises OSError if the address cannot be bound."""
-    own = socket.socket(family(host), socket.SOCK_STREAM)
-    try:
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        own.bind((host, port))
-        own.listen(BACKLOG)
-    except OSError:
-        own.close()
-        raise
-    return own
-
-
 def serve_at(host: str, port: int = 0, seconds: float = 300.0) -> Any:
     """Start a TCPStore that listens at ``host`` alone. With port 0 it takes a free one. Raises OSError.
 
     It checks no token: any process that reaches the address can read and write."""
-    return serve_on(listening(host, port), seconds, host)
+    return serve_on(socket.create_server((host, port), family=family(host), backlog=BACKLOG), seconds, host)
 
 
 def serve_on(own: socket.socket, seconds: float, host: str) -> Any:

@@ -10,12 +10,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from ftruntime.checkpoints import BadCheckpoint
-from ftruntime.control.leader_requests import Teller
+from ftruntime.control.leader_requests import tell_leaders
 from ftruntime.observe import inform
 from ftruntime.protocol.config import Timeouts
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.stores._in_memory import InMemoryStore
+from ftruntime.stores.embedded import EmbeddedStore
 from ftruntime.stores.query import Connect
 from ftruntime.system.threads import RankThread
 from ftruntime.train.model.replica_collectives import at_first_rank, first_given, of_first_rank
@@ -124,7 +124,7 @@ class Standalone:
     def _serve(self, host: str) -> dict[str, str]:
         self._loop = Loop()
         token = secrets.token_hex(16)
-        self._store = InMemoryStore(self._loop, checked_token(token), self._job, host)
+        self._store = EmbeddedStore(self._loop, None, checked_token(token), self._job, host)
         self._thread = RankThread(target=self._loop.run, name="ft-store", daemon=True)
         self._thread.start()
         return {
@@ -144,7 +144,7 @@ class Standalone:
                 self._restarts.leave()
             return
         at = Connect(self.variables["FTHSDP_STORE"], self._job, self.variables["FTHSDP_TOKEN"])
-        RankThread(target=lambda: Teller(at, "notice", [0]).tell(), daemon=True).start()
+        RankThread(target=lambda: tell_leaders(at, "notice", [0]), daemon=True).start()
 
     def close(self) -> None:
         self._await_record()

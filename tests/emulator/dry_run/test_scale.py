@@ -42,7 +42,7 @@ from faultinject.run_faults import (
 from faultinject.strategies import run_schedules
 from faultinject.vocabulary.job import JobKilled, NodeLost
 from fthsdp.cli import main
-from fthsdp.commands.check import check_run
+from fthsdp.commands.check import check as check_run
 from ftruntime.protocol.config import Ftar, JobConfig
 from ftruntime.protocol.head import Commit
 from ftruntime.protocol.ids import MemberId

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from emulator.virtual.workers.ports import free_port
-from fthsdp.commands.check import check_run
+from fthsdp.commands.check import check as check_run
 from fthsdp.commands.tell import tell
 from ftruntime.checkpoints.catalogue import WITHDRAWN, folder_of, write_shard
 from ftruntime.protocol import steering

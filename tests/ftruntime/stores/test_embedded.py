@@ -169,7 +169,7 @@ def test_a_compacted_log_has_no_history(tmp_path, monkeypatch):
 
 def test_a_record_of_another_version_is_refused_in_one_line(tmp_path, monkeypatch, capsys):
     log = WriteAheadLog(tmp_path / "store.wal")
-    log.replay()
+    list(log.replay())
     log.append(b"\x91\xa5Later")
     log.close()
     monkeypatch.setenv("FTHSDP_TOKEN", TOKEN)

@@ -20,7 +20,7 @@ LARGE = random.Random(1).randbytes(5 * PAGE)
 
 def _log(path, *bodies):
     log = WriteAheadLog(path)
-    log.replay()
+    list(log.replay())
     for body in bodies:
         log.append(body)
     log.close()
@@ -31,7 +31,7 @@ def _replayed(path, content):
     path.write_bytes(content)
     log = WriteAheadLog(path)
     try:
-        return log.replay()
+        return list(log.replay())
     finally:
         log.close()
 
