@@ -310,7 +310,7 @@ class World:
                 assert not self.over and effect.index < self.done, "posted from a buffer without it"
                 learner = by_replica[effect.to[0]]
                 self.down[learner].append(tap(effect.index))
-                assert effect.index + 1 - self.sinks[learner].stored <= self.window
+                assert effect.index + 1 - self.sinks[learner]._stored <= self.window
             elif isinstance(effect, Send) and isinstance(effect.message, TapEnd):
                 self.down[by_replica[effect.to[0]]].append(effect.message)
 
@@ -345,7 +345,7 @@ class World:
 
     def hear(self, move: str, learner: MemberId) -> None:
         """A learner opens, or takes the next message of its link."""
-        sink, out, before = self.sinks[learner], [], self.sinks[learner].stored
+        sink, out, before = self.sinks[learner], [], self.sinks[learner]._stored
         if move == "open":
             self.unopened.remove(learner)
             sink.start(out)
