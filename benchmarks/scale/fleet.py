@@ -30,7 +30,7 @@ from ftruntime.health.step_count import StepCount
 from ftruntime.launch.hosts import Assignment, RankExit
 from ftruntime.launch.nodes import node_messages as m
 from ftruntime.launch.ranks.parent_death import bound
-from ftruntime.launch.ranks.processes import raise_file_limit
+from ftruntime.system.file_limit import raise_file_limit
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Loop, PeerIdentity, connection, decoder
 
 RANKS_A_NODE: Final = 8

@@ -35,13 +35,13 @@ from ftruntime.driver.process import AGAIN
 from ftruntime.driver.worker import Fed, Item, Worker, carry_out
 from ftruntime.launch.ranks import traffic
 from ftruntime.launch.ranks.parent_death import bound
-from ftruntime.launch.ranks.processes import raise_file_limit
 from ftruntime.log import clock_names
 from ftruntime.log.rank_files import rank_name, top_folder
 from ftruntime.observe import Observe, say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.events import Pause
 from ftruntime.stores import client
+from ftruntime.system.file_limit import raise_file_limit
 from ftruntime.wire import Loop, connection
 from ftruntime.wire.loop import READ
 

@@ -1,6 +1,7 @@
 """Writes an operator's command into a job's head: through the store's server or, if that is not running,
 directly into the store's files."""
 
+import itertools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -36,17 +37,13 @@ class HeadChange:
         self._writing = False
         self._over = False
         self._client = at.client(loop, "observer", StoreCallbacks(self._answered))
-        self._calls = 0
+        self._calls = itertools.count(1)
         loop.after(seconds, self._give_up)
         self._read()
 
-    def _ask(self, request: s.Request) -> None:
-        self._calls += 1
-        self._client.ask(self._calls, request)
-
     def _read(self) -> None:
         if not (self._over or self._writing):
-            self._ask(s.Read(linearizable=True))
+            self._client.ask(next(self._calls), s.Read(linearizable=True))
             self._loop.after(ASK_AGAIN_S, self._read)
 
     def _answered(self, call: int, answer: s.Answer) -> None:
@@ -64,7 +61,7 @@ class HeadChange:
             self._end(error)
             return
         self._writing = True
-        self._ask(s.Cas(*_existing(head).order, changed))
+        self._client.ask(next(self._calls), s.Cas(*_existing(head).order, changed))
 
     def _give_up(self) -> None:
         reason = self._client.reason or "no answer in time"

@@ -60,6 +60,7 @@ from ftruntime.resume.first_checkpoint import (
 from ftruntime.stores import Where, where
 from ftruntime.stores.claim import Claim, InUse
 from ftruntime.stores.query import Connect, Unreachable, kept_token, look
+from ftruntime.system.file_limit import raise_file_limit
 from ftruntime.wire import Endpoint, Loop, PeerIdentity, checked_token, local_address
 from ftruntime.wire.ends import family
 
@@ -77,7 +78,6 @@ from .ranks.families import Families
 from .ranks.local_host import LocalHost
 from .ranks.local_ranks import JobSpec, StartRank, check_script, starter_of
 from .ranks.parent_death import bound
-from .ranks.processes import raise_file_limit
 from .ranks.signals import after_last_save, on_notice
 from .ranks.torchrun import RankLogs, Torchrun
 from .ranks.warm_ranks import WarmRanks
@@ -193,7 +193,7 @@ class LaunchedJob:
         self._launcher = Launcher(self._loop, view, self._hosts, self._at, folder, journal, *callbacks)
         self._reporter = self._launcher.reporter
         if self._term is not None and self._term.number:
-            self._reporter.waited_to_start(time.monotonic() - began_s)
+            self._reporter.lost_time.waited_to_start(time.monotonic() - began_s)
         self._view.config = _noted_config(options)
         self._loop.after(REVIEW_S, self._review)
         # A late save of an earlier term must not keep this one from beginning.

@@ -73,9 +73,6 @@ class Reporter:
 
     # -- the launch ----------------------------------------------------------------------------
 
-    def waited_to_start(self, seconds: float) -> None:
-        self.lost_time.waited_to_start(seconds)
-
     def hand_over(self, continuity: Continuity, is_last: bool = False) -> None:
         """Give ``continuity`` what a launcher without this folder would need."""
         if is_last:

@@ -132,16 +132,11 @@ class EventLog:
         finally:
             if self._writer is not None:
                 self._writer.shutdown()
-            if self._file is not None:
-                self._close_file()
-
-    def _close_file(self) -> None:
-        file, self._file = self._file, None
-        assert file is not None
-        try:
-            file.close()
-        except OSError as error:  # a disk that filled up at the last flush
-            raise self._failed(error) from error
+            try:
+                if self._file is not None:
+                    self._file.close()
+            except OSError as error:  # a disk that filled up at the last flush
+                raise self._failed(error) from error
 
     def sums(self) -> Sums:
         """Map each replica to the number of its entries and the sum of their 64-bit hashes. Entries that

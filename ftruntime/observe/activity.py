@@ -213,14 +213,9 @@ def recorded_entries() -> list[Entry]:
     entries = []
     for name, arguments in DUMPS:
         if (dump := getattr(library, name, None)) is not None:
-            try:
+            # A broken GPU, or another torch, gives no evidence.
+            with contextlib.suppress(RuntimeError, TypeError, msgspec.DecodeError):
                 entries += msgspec.json.decode(dump(**arguments), type=_Dump).entries
-            except (
-                RuntimeError,
-                TypeError,
-                msgspec.DecodeError,
-            ):  # a broken GPU, or another torch: no evidence
-                continue
     return entries
 
 

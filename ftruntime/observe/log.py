@@ -6,7 +6,6 @@ import math
 import os
 import sys
 import time
-from typing import Any
 
 import msgspec
 
@@ -65,16 +64,10 @@ class Log:
         self._file.close()
 
 
-def _fields(happening: ObservedEvent) -> dict[str, Any]:
-    return {
-        "time": round(happening.time, 6), "event": happening.event, "replica": happening.replica,
-        "incarnation": happening.incarnation, "position": happening.position, "round": happening.round,
-        "step": happening.step, **happening.more,
-    }  # fmt: skip
-
-
 def _json(happening: ObservedEvent) -> bytes:
-    return _encode(_fields(happening))
+    fields = happening._replace(time=round(happening.time, 6))._asdict()
+    more = fields.pop("more")
+    return _encode(fields | more)
 
 
 def _human(happening: ObservedEvent) -> bytes:

@@ -2,8 +2,10 @@
 
 from ftruntime.protocol.errors import ConfigError
 
-from .observed_event import ObservedEvent
+from .observed_event import FAILURES, ObservedEvent
 from .stalls import PHASES
+
+COUNTED_NOTICES = ("unsaved", "outrun", "lagging", "slowed", "not-finite", "skipped", "corrupt")
 
 
 class Metrics:
@@ -83,21 +85,7 @@ class Metrics:
                 self._staged.set(more["staged"] / more["ranges"])
             case "transient":
                 self._transients.labels(**own, culprit=str(more["culprit"])).inc()
-            case (
-                "round-failed"
-                | "peer-lost"
-                | "lease-ended"
-                | "own-fault"
-                | "absent"
-                | "exit"
-                | "unsaved"
-                | "outrun"
-                | "lagging"
-                | "slowed"
-                | "not-finite"
-                | "skipped"
-                | "corrupt" as kind
-            ):
+            case kind if kind in FAILURES or kind in COUNTED_NOTICES:
                 self._failures.labels(**own, culprit=str(more["culprit"]), kind=kind).inc()
 
     def close(self) -> None:

@@ -5,6 +5,8 @@ from typing import Any, NamedTuple
 
 from ftruntime.protocol.ids import Incarnation, Position, Replica, Round, Step
 
+FAILURES = ("round-failed", "peer-lost", "lease-ended", "own-fault", "absent", "exit")  # kinds of events
+
 
 class ObservedEvent(NamedTuple):
     """Holds one monitoring event of a rank, at a Unix ``time``. ``more`` has its details as JSON-compatible

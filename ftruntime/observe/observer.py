@@ -62,8 +62,7 @@ class Observer:
     ranges:     the number of pieces in which a catcher fetches the state
     now, wall:  the loop's clock and Unix time, in seconds
     failed_at:  the Unix time at which the replica's previous life failed, or 0
-
-    ``update`` may be set to a function that returns the script's latest ``Update``, if there is one.
+    update:     returns the script's latest ``Update``, if there is one
     """
 
     def __init__(
@@ -76,6 +75,7 @@ class Observer:
         now: Callable[[], float],
         wall: Callable[[], float] = time.time,
         failed_at: float = 0.0,
+        update: Callable[[], Any] = lambda: None,
     ) -> None:
         self._replica, self._position, self._me, self._ranges = replica, position, me, ranges
         self._sinks, self._now, self._wall = tuple(sinks), now, wall
@@ -84,7 +84,7 @@ class Observer:
         self._absences = Absences(now())
         self._start = StartPhases(failed_at, wall)
         self.phase = "starting"
-        self.update: Callable[[], Any] = lambda: None
+        self._update = update
         self._recorded_at: tuple[str, float] | None = None  # the newest checkpoint, and when it was listed
         self.changed = False  # since the last report
         self._head: Head | None = None  # only at a leader
@@ -137,7 +137,7 @@ class Observer:
         self.changed = False
         head = self._head
         end = None if head is None else head.end
-        update = self.update()
+        update = self._update()
         return Report(
             "leader",
             self._replica,
@@ -350,9 +350,7 @@ class Observer:
     def _note(self, effect: f.Note) -> None:
         if effect.what == "keeps-pace":
             self._slow = ""
-            self._emit(effect.what, detail=effect.detail)
-            return
-        if effect.what in ("shrunk", "growing"):
+        if effect.what in ("keeps-pace", "shrunk", "growing"):
             self._emit(effect.what, detail=effect.detail)
             return
         if effect.what == "slow":
@@ -382,15 +380,12 @@ class Observer:
         self._staged.add(effect.index)
         self._emit("staged", staged=len(self._staged), ranges=self._ranges)
 
-    def _unstage(self, effect: f.Unstage) -> None:
-        self._forget()
+    def _unstage(self, effect: f.Unstage | f.InstallStaged) -> None:
+        self._fetch, self._staged = "", set()
 
     def _installed(self, effect: f.InstallStaged) -> None:
-        self._forget()
+        self._unstage(effect)
         self._emit("installing", to_step=effect.step)
-
-    def _forget(self) -> None:
-        self._fetch, self._staged = "", set()
 
 
 EVENTS: Final[dict[type[e.Event], Callable[[Observer, Any], object]]] = {

@@ -14,7 +14,6 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from importlib.resources import files
 from threading import Condition
-from types import TracebackType
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
@@ -78,9 +77,7 @@ class LivePage:
     def __enter__(self) -> LivePage:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     def recall(self, changes: Iterable[tuple[float, list[str]]]) -> None:
@@ -147,7 +144,9 @@ class _Handler(BaseHTTPRequestHandler):
         if not self._may(parse_qs(path.query).get("token", [""])[0]):
             self.send_error(HTTPStatus.FORBIDDEN, "The address lacks the token, or names another host")
         elif path.path == "/":
-            self._send("text/html; charset=utf-8", _html())
+            content = _html()
+            self._head("text/html; charset=utf-8", len(content))
+            self.wfile.write(content)
         elif path.path == "/events" and page.readers < MOST_READERS:
             page.readers += 1
             self.server.admit(self.connection)
@@ -176,10 +175,6 @@ class _Handler(BaseHTTPRequestHandler):
             line = ": still here\n\n" if frame is None else f"data: {json.dumps(frame)}\n\n"
             self.wfile.write(line.encode())
             self.wfile.flush()
-
-    def _send(self, kind: str, content: bytes) -> None:
-        self._head(kind, len(content))
-        self.wfile.write(content)
 
     def _head(self, kind: str, length: int | None = None) -> None:
         self.send_response(HTTPStatus.OK)

@@ -7,10 +7,10 @@ from typing import Any
 
 from ftruntime.protocol.errors import ConfigError
 
-from .observed_event import ObservedEvent
+from .observed_event import FAILURES, ObservedEvent
 
 ENDS = {"commit": "committed", "closed": "closed"}
-FAILURES = ("round-failed", "peer-lost", "lease-ended", "own-fault", "absent", "exit", "sealing", "transient")
+MARKS = (*FAILURES, "sealing", "transient")  # events within a span
 
 
 class Spans:
@@ -35,7 +35,7 @@ class Spans:
             self._end(at, ENDS[happening.event])
         elif happening.event == "phase":
             self._enter(happening, at)
-        elif happening.event in FAILURES and self._round is not None:
+        elif happening.event in MARKS and self._round is not None:
             self._round.add_event(happening.event, {k: str(v) for k, v in happening.more.items()}, at)
 
     def _enter(self, happening: ObservedEvent, at: int) -> None:

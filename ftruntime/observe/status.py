@@ -214,11 +214,8 @@ def _current(view: View, report: Report) -> bool:
 
 
 def _wait(report: Report) -> str:
-    return (
-        report.waiting
-        if report.source in ("store", "spares", JOB)
-        else f"replica {report.replica} {report.waiting}"
-    )
+    is_of_job = report.source in ("store", "spares", JOB)
+    return report.waiting if is_of_job else f"replica {report.replica} {report.waiting}"
 
 
 def _stalled(head: Head, view: View, reports: Collection[Report]) -> bool:
@@ -241,15 +238,12 @@ def _replica(
     slow = "" if own is None or state == DOWN else own.slow
     if own is not None and state != DOWN and own.phase == HUNG:
         state, slow = HUNG, own.waiting
-    if (
-        own is not None and state != DOWN and "gradient" in own.start
-    ):  # earlier lives explain nothing any more
+    if own is not None and state != DOWN and "gradient" in own.start:  # earlier lives explain nothing now
         failures = [row for row in failures if "launcher" not in row["seen_by"]]
     cause = _cause(failures, replica)
     missing = record.layout.missing if record and record.layout and state != DOWN else ()
     shrunk = short(f"shrunk: no GPU at position {', '.join(map(str, missing))}") if missing else ""
     shrunk += "; it grows when min_replicas train without it" if record and record.growing else ""
-    fetched = catcher is not None and catcher.fetch is not None
     return {
         "replica": replica,
         "incarnation": member.incarnation,
@@ -257,7 +251,7 @@ def _replica(
         "phase": own.phase if own is not None and state not in (DOWN, ABSENT) else "",
         "step": held,
         "behind": max(0, head.end.step - held),
-        "fetching_step": catcher.fetch.step if fetched and catcher is not None and catcher.fetch else None,
+        "fetching_step": catcher.fetch.step if catcher is not None and catcher.fetch else None,
         "donors": [donor.replica for donor in catcher.donors] if catcher is not None else [],
         "staged": 0 if own is None else own.staged,
         "ranges": 0 if own is None else own.ranges,

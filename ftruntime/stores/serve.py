@@ -5,7 +5,6 @@ The job's token is read from the environment, FTHSDP_TOKEN, so that no list of p
 
 import argparse
 import os
-import resource
 import signal
 import sys
 from pathlib import Path
@@ -13,6 +12,7 @@ from pathlib import Path
 from ftruntime.health.limits import notice_seconds
 from ftruntime.log.clock_names import record_clock
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.file_limit import raise_file_limit
 from ftruntime.wire import Loop, checked_token, local_address
 
 from .embedded import EmbeddedStore
@@ -25,7 +25,7 @@ EXAMPLE = """examples:
 """
 
 
-def _arguments(given: list[str]) -> argparse.Namespace:
+def _arguments(given: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         "ftruntime.stores.serve",
         description="Serve the embedded consensus store of a job.",
@@ -47,7 +47,7 @@ def serve(arguments: argparse.Namespace) -> None:
 
     Raises ConfigError, DamagedLog, OSError."""
     token = checked_token(os.environ.get("FTHSDP_TOKEN", ""))
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    raise_file_limit()
     loop, notice_s = Loop(), notice_seconds()
     host = local_address(arguments.interface)
     record_clock(arguments.folder / "store.wal", "store")
@@ -76,7 +76,7 @@ def serve(arguments: argparse.Namespace) -> None:
 def main(given: list[str] | None = None) -> int:
     """Serve a store as the command line says, and return the exit status."""
     try:
-        serve(_arguments(sys.argv[1:] if given is None else given))
+        serve(_arguments(given))
     except (ConfigError, DamagedLog, OSError) as error:
         print(f"the store stops: {error}", file=sys.stderr)
         return 1

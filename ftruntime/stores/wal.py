@@ -92,17 +92,6 @@ def is_known(content: bytes, path: Path) -> bool:
     return content.startswith(MAGIC)
 
 
-def read_records(content: bytes, path: Path) -> tuple[list[bytes], int]:
-    """Return the valid records in ``content``, and the offset at which they end. Raises DamagedLog, but not
-    for a torn last record."""
-    records, at = [], len(MAGIC)
-    while (body := _record(content, at)) is not None:
-        records.append(body)
-        at += HEAD.size + len(body)
-    _refuse_damage(content[at:], at, path)
-    return records, at
-
-
 def each_record(path: Path) -> Iterator[bytes]:
     """Yield the valid records of the log at ``path``, one at a time. Raises DamagedLog and OSError."""
     with path.open("rb", buffering=_PIECE_BYTES) as file:
@@ -146,16 +135,16 @@ def _read_record(file: BinaryIO, left_bytes: int) -> bytes | None:
 
 def _refuse_damage(rest: bytes, at: int, path: Path) -> None:
     """Raise DamagedLog if a valid record follows the bad one with which ``rest`` begins, at byte ``at``."""
-    if _record(rest, 0) is not None:  # a restarted server has just replaced the torn record
+    if record_at(rest, 0) is not None:  # a restarted server has just replaced the torn record
         return
-    if any(_record(rest, later) is not None for later in range(1, len(rest))):
+    if any(record_at(rest, later) is not None for later in range(1, len(rest))):
         raise DamagedLog(
             f"{path} is damaged at byte {at} and goes on afterwards: restore it from a copy, or move it away"
             " to let the members rebuild the store from what they know"
         )
 
 
-def _record(content: bytes, at: int) -> bytes | None:
+def record_at(content: bytes, at: int) -> bytes | None:
     """Return the body of the record that begins at ``at``, or None if no whole and intact one does."""
     if at + HEAD.size > len(content):
         return None

@@ -32,16 +32,16 @@ def refusal(number: object, known: int, key: str = "format") -> str:
     return ""
 
 
-def refusal_of_json(content: bytes, known: int, key: str = "format") -> str:
+def refusal_of_json(content: bytes, known: int) -> str:
     """Return why the format number in the JSON object ``content`` cannot be read, or "" if it can. Content
     that is no such object also gives "", because the caller's parser reports it."""
     try:
-        number = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).get(key)
+        number = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).get("format")
     except RecursionError:
         return "it is nested too deeply; use the file as fthsdp wrote it"
     except msgspec.DecodeError:
         return ""
-    return "" if number is None else refusal(msgspec.json.decode(number), known, key)
+    return "" if number is None else refusal(msgspec.json.decode(number), known)
 
 
 def header(number: int) -> bytes:

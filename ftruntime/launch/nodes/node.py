@@ -29,9 +29,9 @@ from ftruntime.launch.ranks.families import Families
 from ftruntime.launch.ranks.host_check import HostCheck
 from ftruntime.launch.ranks.local_host import LocalHost
 from ftruntime.launch.ranks.local_ranks import JobSpec, StartRank, check_script, job_variables, starter_of
-from ftruntime.launch.ranks.locality import _visible_gpus, gpu_cores, own_place
+from ftruntime.launch.ranks.locality import gpu_cores, own_place, visible_gpus
 from ftruntime.launch.ranks.meeting import MeetingPoint
-from ftruntime.launch.ranks.processes import Process, kill_all, raise_file_limit, rank_of, watch
+from ftruntime.launch.ranks.processes import Process, kill_all, rank_of, watch
 from ftruntime.launch.ranks.signals import after_last_save
 from ftruntime.launch.ranks.torchrun import RankLogs, Torchrun
 from ftruntime.launch.ranks.warm_ranks import WarmRanks
@@ -41,6 +41,7 @@ from ftruntime.observe import inform, say, say_error
 from ftruntime.observe._uncheckable import copy_loss
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
+from ftruntime.system.file_limit import raise_file_limit
 from ftruntime.wire import (
     Connection,
     Dial,
@@ -108,7 +109,7 @@ class Node:
             raise ConfigError(f"--host {host!r} is no name of a host: use letters, digits, dots and dashes")
         self._place = own_place(place)
         gpu_cores()  # asks nvidia-smi now, which takes too long for the loop
-        self._gpus = _visible_gpus()
+        self._gpus = visible_gpus()
         raise_file_limit()  # a meeting point takes three descriptors for each client
         self._key = checked_token(token)
         self._loop = loop

@@ -85,7 +85,7 @@ def gpu_cores(variables: Mapping[str, str] = os.environ) -> list[set[int]]:
     return cores if all(cores) else []
 
 
-def _visible_gpus(variables: Mapping[str, str] = os.environ) -> tuple[str, ...]:
+def visible_gpus(variables: Mapping[str, str] = os.environ) -> tuple[str, ...]:
     """Return a name for each GPU that this process sees, in CUDA's order. It is the end of the GPU's UUID if
     nvidia-smi tells that, since a scheduler may show each task another GPU as number 0."""
     rows = _smi("--query-gpu=index,uuid,pci.bus_id", "--format=csv,noheader").splitlines()

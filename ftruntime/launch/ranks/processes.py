@@ -8,7 +8,6 @@ from typing import Protocol
 
 from ftruntime.observe import say
 from ftruntime.protocol.ids import Position
-from ftruntime.system.file_limit import raise_file_limit as raise_file_limit
 from ftruntime.wire import Loop
 from ftruntime.wire.loop import READ
 

@@ -40,9 +40,7 @@ from ftruntime.protocol.ids import Incarnation, Lineage, MemberId, Position, Rep
 
 from ._blocked_exit import BlockedExit
 from .due_work import DueWork
-from .failure import Cause
-from .failure import Ended as Ended
-from .failure import Failure as Failure
+from .failure import Cause, Ended, Failure
 from .job_progress import JobProgress, OpenFailure
 from .join_deadline import LOOKS, JoinDeadlines
 from .plain_script import PlainScript

@@ -55,7 +55,7 @@ class Writer:
         while self._fits(request):
             lives = self._new_lives(request.head)
             then = [self._book.put_head(request.head), *self._fence(lives[:AT_ONCE])]
-            done = self._line.transact([self._stands()], then, [self._get(self._keys.head)])
+            done = self._line.transact([self._stands()], then, [_range((self._keys.head.encode(), b""))])
             if done.succeeded:
                 self.known = Known(done.header.revision, request.head)
                 for i in range(AT_ONCE, len(lives), AT_ONCE):  # after a large job has rebuilt its head
@@ -117,7 +117,7 @@ class Writer:
         """Keep alive the etcd lease that holds the member's key, or take a new one if the key is gone."""
         member, seconds = request.member, math.ceil(request.ttl)
         key = self._keys.key("register", "lease", *astuple(member))
-        asked = self._as_latest(member, [self._get(key, keys_only=True)])
+        asked = self._as_latest(member, [_range((key.encode(), b""), keys_only=True)])
         if not asked.succeeded:
             return s.Renewed(True)
         lease = self._leases.get(member)
@@ -158,17 +158,14 @@ class Writer:
                 self._book.opened(kv)
         return done
 
-    def _get(self, key: str, **options: Any) -> Any:
-        return rpc.RequestOp(request_range=rpc.RangeRequest(key=key.encode(), **options))
-
 
 def _none(keys: tuple[bytes, bytes]) -> Any:
     """Return the condition that no key in the range ``keys`` exists. A missing key has version 0."""
     return rpc.Compare(key=keys[0], range_end=keys[1], target=rpc.Compare.VERSION, version=0)
 
 
-def _range(keys: tuple[bytes, bytes]) -> Any:
-    return rpc.RequestOp(request_range=rpc.RangeRequest(key=keys[0], range_end=keys[1]))
+def _range(keys: tuple[bytes, bytes], **options: Any) -> Any:
+    return rpc.RequestOp(request_range=rpc.RangeRequest(key=keys[0], range_end=keys[1], **options))
 
 
 def _delete(keys: tuple[bytes, bytes]) -> Any:

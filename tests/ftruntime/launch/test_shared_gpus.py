@@ -26,7 +26,7 @@ SMI = "0, GPU-11111111-aaaaaaaaaaaa, 00000000:18:00.0\n1, GPU-22222222-bbbbbbbbb
 def test_a_gpu_has_one_name_under_whichever_number_it_is_seen(monkeypatch, smi, visible, names):
     monkeypatch.setattr(locality, "_smi", lambda *arguments: smi)
     variables = {} if visible is None else {"CUDA_VISIBLE_DEVICES": visible}
-    assert locality._visible_gpus(variables) == tuple(names.split())
+    assert locality.visible_gpus(variables) == tuple(names.split())
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_nodes_that_share_gpus_get_one_warning(tmp_path, monkeypatch, capsys, no
     site = Site(tmp_path)
     try:
         for name, gpus in nodes.items():
-            monkeypatch.setattr(node, "_visible_gpus", lambda gpus=gpus: tuple(gpus))
+            monkeypatch.setattr(node, "visible_gpus", lambda gpus=gpus: tuple(gpus))
             site.join([name])
         turn_until(site.loop, lambda: len(site.started) == 8, 30)
     finally:

@@ -8,7 +8,8 @@ from ftruntime.health.failure_record import FailureRecord
 from ftruntime.health.heartbeat import ON_HOST, Cleanup, Condition, RankError, Vitals
 from ftruntime.health.step_count import StepCount
 from ftruntime.launch._stall_note import FILE, StallNote
-from ftruntime.launch.rules.supervisor import Backoff, Ended, Failure, Limits, ProcessState, Supervisor
+from ftruntime.launch.rules.failure import Ended, Failure
+from ftruntime.launch.rules.supervisor import Backoff, Limits, ProcessState, Supervisor
 from ftruntime.protocol.head import Checkpoint, Commit
 from tests.ftruntime.protocol.builders import head_of, job, lives, train_plan
 

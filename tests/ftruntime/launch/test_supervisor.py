@@ -6,7 +6,8 @@ import pytest
 
 from ftruntime.health.failure_record import FailureRecord
 from ftruntime.health.step_count import StepCount
-from ftruntime.launch.rules.supervisor import Backoff, Ended, Failure, Limits, ProcessState, Supervisor
+from ftruntime.launch.rules.failure import Ended, Failure
+from ftruntime.launch.rules.supervisor import Backoff, Limits, ProcessState, Supervisor
 from tests.ftruntime.protocol.builders import head_at, job
 
 BROKEN_GPU = Failure("uncorrectable ECC", Ended.ERROR, node="a", gpu_error=True)
