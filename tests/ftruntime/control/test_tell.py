@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 from fthsdp.commands.tell import tell
 from tests.ftruntime.driver.cluster import CONFIG
+from tests.ftruntime.driver.conftest import cluster as cluster
 from tests.ftruntime.stores.served import TOKEN
 
 
