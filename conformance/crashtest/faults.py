@@ -20,7 +20,6 @@ from faultinject.decode import decode_of_kinds, refuse_unknown
 from faultinject.live.effects import EFFECTS
 from faultinject.live.injector import START
 from faultinject.schedule import check_number, parse_json, read_json
-from faultinject.vocabulary.base import Trait
 
 from .history import History
 from .log import TestFault
@@ -29,21 +28,43 @@ from .run import Run
 
 Case: TypeAlias = tuple[TestFault, ...]
 
-SUPPORTED: Final[dict[str, Any]] = {
-    name: kind for name, kind in (KINDS | v.JOB_KINDS).items() if name in EFFECTS or kind.TRAITS
-}
-# Kinds are drawn in this order, so that a short test has the most telling ones. Any other comes after them.
-ORDER: Final = """
+# A kind that is drawn is in one of the next four lists. Their order gives a short test the most telling ones.
+ANY_JOB: Final = """
     job_killed crash notice disk_full checkpoint_damaged checkpoint_unreadable launcher_killed out_of_memory
-    disk_slow all_replicas_crash order evaluation store_restart pause drain live_page second_submission
-    nan_gradient loader_stuck store_away store_empty store_lost_answer gpu_lost inf_gradient slow
-    loader_slow loader_killed store_leader_change store_restored_old launcher_down second_job foreign_files
-    clock_jump clock_skew all_replicas_raise step_always_fails zombie donor_lost bad_node message_delay
-    partition link_flap corrupt_range launcher_early message_duplicate donor_slow bandwidth_loss
-    launcher_delay gpu_broken hang hang_at_start node_lost gpu_repaired corrupt_gradient
-    replica_lost_for_ever scale_down launcher_twice other_program config_changed corrupt_parameter
-    corrupt_optimizer keys_expired
+    disk_slow
 """.split()
+WITH_TRAINER: Final = """
+    all_replicas_crash order evaluation store_restart pause drain live_page second_submission nan_gradient
+    loader_stuck store_away store_empty store_lost_answer gpu_lost inf_gradient slow loader_slow loader_killed
+    store_leader_change store_restored_old launcher_down second_job foreign_files clock_jump clock_skew
+    all_replicas_raise step_always_fails
+""".split()
+WITH_REPLICAS: Final = """
+    zombie donor_lost bad_node message_delay partition link_flap corrupt_range launcher_early
+    message_duplicate donor_slow bandwidth_loss launcher_delay gpu_broken
+""".split()
+# These need short timeouts, nodes, shrinking or an object store, or leave a job rightly not whole or exact.
+ON_REQUEST: Final = """
+    hang hang_at_start node_lost gpu_repaired corrupt_gradient replica_lost_for_ever scale_down launcher_twice
+    other_program config_changed corrupt_parameter corrupt_optimizer keys_expired
+""".split()
+SUPPORTED: Final[dict[str, Any]] = {
+    name: kind
+    for name, kind in (KINDS | v.JOB_KINDS).items()
+    if name
+    in (*EFFECTS, *ANY_JOB, *WITH_TRAINER, *WITH_REPLICAS, *ON_REQUEST, "scale_up")  # after a scale_down
+}
+ANY_TIME: Final = (*ANY_JOB, "all_replicas_crash", "pause")  # other kinds strike where a step begins
+RECOVERING: Final = ("job_killed", "crash", "notice", "launcher_killed", "all_replicas_crash")  # drawn first
+NEED_CHECKPOINTS: Final = ("disk_full", "checkpoint_damaged", "checkpoint_unreadable", "disk_slow")
+AFTER_A_SAVE: Final = ("second_job", "foreign_files", "keys_expired")  # before one, they would meet nothing
+# These need a job that is whole.
+ONLY_FIRST: Final = """
+    order store_empty store_restored_old second_job bad_node gpu_broken gpu_repaired config_changed
+""".split()
+AT_A_RETURN: Final = ("donor_lost", "launcher_delay", "launcher_twice")  # of the replica that they name
+AT_A_DONOR: Final = ("corrupt_range", "donor_slow")  # they act when another replica fetches from that one
+VARIED: Final = ("job_killed", "order")  # with a Trainer they have many variants, and get more turns
 FOLDERS: Final = get_args(get_type_hints(v.JobKilled)["folder"])
 ORDERS: Final = get_args(get_type_hints(v.Order)["order"])
 AFTERMATH: Final = 4  # steps in which a fault or an operator's action takes effect
@@ -96,15 +117,6 @@ _POINT_WORDS: Final = {
 }
 
 
-def has(kind: str, traits: Trait) -> bool:
-    """Whether the kind of fault named ``kind`` has any of ``traits``."""
-    return bool(SUPPORTED[kind].TRAITS & traits)
-
-
-def kinds_with(trait: Trait) -> list[str]:
-    return [kind for kind in dict.fromkeys([*ORDER, *SUPPORTED]) if has(kind, trait)]
-
-
 def read_case(source: str | Path | Schedule | Sequence[Any]) -> Case:
     """Read faults from a schedule, its file, JSON text, or a list. Raises ScheduleError."""
     raw: Any = source.faults if isinstance(source, Schedule) else source
@@ -125,7 +137,7 @@ def read_case(source: str | Path | Schedule | Sequence[Any]) -> Case:
         check_fault(fault, f"faults[{index}]", None)
         if fault.at is not None:
             raise ScheduleError(f'faults[{index}].at: a crash test has no times; give "step" and "point"')
-        if Trait.ANY_JOB in fault.TRAITS and fault.target().name in ("host", "rack", "building"):
+        if kind_of(fault) in ANY_JOB and fault.target().name in ("host", "rack", "building"):
             raise ScheduleError(f"faults[{index}].{fault.target().name}: name a rank or a replica instead")
     return case
 
@@ -193,7 +205,7 @@ class Menu:
             replicas=1 + max((rank[0] for rank in self._ranks), default=0),
             ranks_per_replica=1 + max((rank[1] for rank in self._ranks), default=0),
         )
-        requested = [kind for kind in kinds_with(Trait.ON_REQUEST) if kind in only and self._trainer]
+        requested = [kind for kind in ON_REQUEST if kind in only and self._trainer]
         possible = self._possible_kinds() + requested
         self.kinds = [kind for kind in possible if kind not in without and (kind in only or not only)]
 
@@ -215,13 +227,13 @@ class Menu:
     def _possible_kinds(self) -> list[str]:
         if not self._onsets:
             return []
-        kinds = kinds_with(Trait.ANY_JOB)
+        kinds = list(ANY_JOB)
         if self._trainer is not None:
-            own = kinds_with(Trait.TRAINER) + (kinds_with(Trait.REPLICAS) if self.shape.replicas > 1 else [])
+            own = WITH_TRAINER + (WITH_REPLICAS if self.shape.replicas > 1 else [])
             kinds = [kind for pair in zip_longest(kinds, own) for kind in pair if kind]
-        kinds.sort(key=lambda kind: not has(kind, Trait.RECOVERING))
+        kinds.sort(key=lambda kind: kind not in RECOVERING)
         can_fail_disk = bool(self._saves) and self._saves[0] + 3 < self._steps
-        return [kind for kind in kinds if can_fail_disk or not has(kind, Trait.NEEDS_CHECKPOINTS)]
+        return [kind for kind in kinds if can_fail_disk or kind not in NEED_CHECKPOINTS]
 
     def sweep(self) -> list[Case]:
         """Return the fixed fault cases that run before the random ones, the likeliest to find a bug first.
@@ -292,7 +304,7 @@ class Menu:
     def cases(self, count: int, number: int, first_kind: int = 0, taken: Collection[Case] = ()) -> list[Case]:
         """Draw up to ``count`` different cases that are not in ``taken``, with the seed ``number``. Their
         first faults cycle through the kinds, from index ``first_kind`` on."""
-        turns = self.kinds + 3 * [kind for kind in self.kinds if has(kind, Trait.VARIED) and self._trainer]
+        turns = self.kinds + 3 * [kind for kind in self.kinds if kind in VARIED and self._trainer]
         drawn: dict[Case, None] = {}
         for turn, kind in enumerate(islice(cycle(turns), first_kind, first_kind + count)):
             draw = random.Random(f"{number}/{turn}/{kind}")
@@ -305,15 +317,13 @@ class Menu:
     def _case(self, draw: random.Random, kind: str) -> Case:
         """Draw a case that begins with a fault of ``kind``. One in three has a second event, later on."""
         # Before its first checkpoint a Trainer's job only begins anew, which shows less than a restore.
-        restores = has(kind, Trait.RECOVERING) and kind != "crash" and self._saves and draw.randrange(4)
+        restores = kind in RECOVERING and kind != "crash" and self._saves and draw.randrange(4)
         case = self._event(draw, kind, min(self._saves[0], self._onsets[-1][0]) if restores else 0)
-        later = max(fault.step or 0 for fault in case) + (AFTERMATH if has(kind, Trait.ONLY_FIRST) else 1)
+        later = max(fault.step or 0 for fault in case) + (AFTERMATH if kind in ONLY_FIRST else 1)
         if draw.randrange(3) == 0 and later <= self._onsets[-1][0]:
-            simple = [
-                kind for kind in self.kinds if not has(kind, Trait.NEEDS_CHECKPOINTS | Trait.ONLY_FIRST)
-            ]
+            simple = [kind for kind in self.kinds if kind not in (*NEED_CHECKPOINTS, *ONLY_FIRST)]
             if later + AFTERMATH >= self._steps:
-                simple = [kind for kind in simple if has(kind, Trait.ANY_TIME)]
+                simple = [kind for kind in simple if kind in ANY_TIME]
             case += self._event(draw, draw.choice(simple or ["crash"]), later)
         return case
 
@@ -323,15 +333,15 @@ class Menu:
         saving = [onset for onset in onsets if onset[1].startswith("checkpoint.")]
         if kind in ("disk_full", "disk_slow"):
             onsets = [onset for onset in saving if onset[1] == SAVING]
-        elif has(kind, Trait.NEEDS_CHECKPOINTS):
+        elif kind in NEED_CHECKPOINTS:
             onsets = [o for o in onsets if o[1] == FIRST_POINT and o[0] > self._saves[0] + 2] or onsets
-        elif not has(kind, Trait.ANY_TIME) or kind == "out_of_memory":
+        elif kind not in ANY_TIME or kind == "out_of_memory":
             onsets = [onset for onset in onsets if onset[1] == FIRST_POINT] or onsets
         elif saving and draw.randrange(4) == 0:
             onsets = saving
-        if not has(kind, Trait.ANY_TIME):  # it needs some more steps to act
+        if kind not in ANY_TIME:  # it needs some more steps to act
             onsets = [onset for onset in onsets if onset[0] + AFTERMATH < self._steps] or onsets
-        if has(kind, Trait.AFTER_A_SAVE):
+        if kind in AFTER_A_SAVE:
             onsets = [onset for onset in onsets if onset[0] > self._first_listed + 1] or onsets
         step, point, rank = draw.choice(onsets)
         if kind == "bad_node" and draw.randrange(2):
@@ -352,8 +362,8 @@ class Menu:
             return fault, v.Crash(rank=rank, **self._at(self._steps))
         if kind == "checkpoint_damaged":
             return fault, v.JobKilled(step=step, point=fault.point)
-        if has(kind, Trait.AT_A_RETURN | Trait.AT_A_DONOR):
-            returning = (rank[0] + has(kind, Trait.AT_A_DONOR)) % self.shape.replicas, rank[1]
+        if kind in AT_A_RETURN + AT_A_DONOR:
+            returning = (rank[0] + (kind in AT_A_DONOR)) % self.shape.replicas, rank[1]
             return fault, v.Crash(rank=returning, **self._at(step + 1))
         if kind == "scale_down" and draw.randrange(2):
             return fault, v.ScaleUp(replica=rank[0], **self._at(step + 3))
@@ -385,13 +395,10 @@ class Menu:
         table: dict[str, dict[str, Sequence[Any]]] = {
             "job_killed": {"folder": FOLDERS if trainer else FOLDERS[:1]},
             "order": {"replica": own, "order": ORDERS},
-            "pause": {"rank": [rank], "duration": brief},
             "other_program": {"replica": own, "duration": [UNTIL_RESUBMITTED_S]},
             "config_changed": {"replica": own, "duration": [UNTIL_RESUBMITTED_S]},
             "clock_jump": {"rank": [rank], "jump": [-1.5, 100.0]},
             "clock_skew": {"rank": [rank], "rate": [0.5, 2.0], "duration": [10.0]},
-            "drain": {"replica": own, "duration": brief},
-            "evaluation": {"replica": own, "duration": brief},
             "disk_full": {"rank": [rank], "duration": [UNTIL_RESUBMITTED_S, 0.5]},
             "disk_slow": {"seconds": [0.2], "duration": [2.0]},
             "checkpoint_damaged": {
@@ -402,24 +409,18 @@ class Menu:
                 "replica": [None, rank[0]] if trainer else [None],
                 "duration": [2.0 if trainer else UNTIL_RESUBMITTED_S],
             },
-            "store_restart": {"duration": brief},
-            "store_away": {"duration": brief},
             "store_lost_answer": {"count": [1, 2]},
             "message_delay": {"replica": own, "seconds": [0.05], "duration": brief},
             "message_duplicate": {"replica": own, "share": [0.5], "duration": brief},
             "bandwidth_loss": {"replica": own, "factor": [100.0], "duration": brief},
-            "store_leader_change": {"duration": brief},
             "store_restored_old": {"versions": [1, 3]},
             "zombie": {"replica": own, "delay": brief},
             "slow": {"rank": [rank], "part": ["compute", "link"], "factor": [3.0], "duration": brief},
-            "gpu_broken": {"rank": [rank], "duration": brief},
             "donor_slow": {"replica": own, "factor": [100.0], "duration": [10.0]},
-            "loader_stuck": {"rank": [rank], "duration": brief},
             "loader_slow": {"rank": [rank], "seconds": [0.1], "duration": brief},
             "loader_killed": {"rank": [rank], "seconds": [0.2]},
             "launcher_delay": {"replica": own, "seconds": brief},
             "launcher_twice": {"replica": own, "seconds": brief},
-            "launcher_down": {"replica": own, "duration": brief},
             **{
                 f"corrupt_{part}": {"rank": [rank], "bits": [1, 2, 3]}
                 for part in ("gradient", "parameter", "optimizer")
@@ -427,9 +428,11 @@ class Menu:
             "link_flap": {"replica": own, "duration": brief},
             "partition": {"groups": [((rank[0],), (*others, "store"))], "duration": brief},
         }
-        targets: dict[str, Sequence[Any]] = {"rank": [rank], "replica": own}
-        named = [name for name in targets if name in SUPPORTED[kind].__struct_fields__]
-        return table.get(kind, {name: targets[name] for name in named[:1]})
+        if kind in table:
+            return table[kind]
+        fields = SUPPORTED[kind].__struct_fields__
+        target: dict[str, Sequence[Any]] = {"rank": [rank]} if "rank" in fields else {"replica": own}
+        return {name: values for name, values in (target | {"duration": brief}).items() if name in fields}
 
     def simpler(self, case: Case) -> Iterator[Case]:
         """Yield simpler variants of ``case``, such as with one fault fewer, the most promising first."""

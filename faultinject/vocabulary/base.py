@@ -29,27 +29,6 @@ class Phase(enum.StrEnum):
     JOIN = "join"  # a catcher is ready and about to become a contributor
 
 
-class Trait(enum.Flag):
-    """Says for which jobs, and when, the crash test draws a kind of fault. A kind that it draws has one of
-    the first five."""
-
-    ANY_JOB = enum.auto()
-    TRAINER = enum.auto()  # only for a job with a Trainer
-    REPLICAS = enum.auto()  # only if that has several replicas
-    # It needs short timeouts, nodes, shrinking or an object store, or leaves a job that is rightly not whole
-    # or not exact.
-    ON_REQUEST = enum.auto()
-    SEQUEL = enum.auto()  # it only follows another fault
-    ANY_TIME = enum.auto()  # other kinds strike where a step begins
-    RECOVERING = enum.auto()  # it forces a recovery, and is drawn first
-    NEEDS_CHECKPOINTS = enum.auto()
-    AFTER_A_SAVE = enum.auto()  # before one, it would meet nothing
-    ONLY_FIRST = enum.auto()  # it needs a job that is whole
-    AT_A_RETURN = enum.auto()  # it acts when the replica that it names returns
-    AT_A_DONOR = enum.auto()  # it acts when another replica fetches from that one
-    VARIED = enum.auto()  # with a Trainer it has many variants, and gets more turns
-
-
 class Fault(
     msgspec.Struct,
     frozen=True,
@@ -72,7 +51,6 @@ class Fault(
     """
 
     ONE_OF: ClassVar[tuple[str, ...]] = ()  # fields of which exactly one names the target
-    TRAITS: ClassVar[Trait] = Trait(0)
 
     at: float | None = None
     step: int | None = None

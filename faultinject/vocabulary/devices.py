@@ -3,7 +3,7 @@
 from typing import Literal
 
 from ..shape import Rank
-from .base import AtRankOrHost, Fault, Trait
+from .base import AtRankOrHost, Fault
 
 
 class UncorrectableEcc(Fault, frozen=True, kw_only=True, tag="uncorrectable_ecc"):
@@ -16,8 +16,6 @@ class UncorrectableEcc(Fault, frozen=True, kw_only=True, tag="uncorrectable_ecc"
 class GpuLost(AtRankOrHost, frozen=True, kw_only=True, tag="gpu_lost"):
     """GPUs fall off the bus. The error is fatal to their processes, which end at once."""
 
-    TRAITS = Trait.TRAINER
-
 
 class GpuBroken(AtRankOrHost, frozen=True, kw_only=True, tag="gpu_broken"):
     """GPUs fail until repaired. Their processes die; the replica takes a spare host, waits or shrinks.
@@ -26,8 +24,6 @@ class GpuBroken(AtRankOrHost, frozen=True, kw_only=True, tag="gpu_broken"):
         few emulated ranks stand for a larger replica
     """
 
-    TRAITS = Trait.REPLICAS | Trait.ONLY_FIRST
-
     duration: float
     gpus: tuple[int, ...] = ()
 
@@ -35,15 +31,11 @@ class GpuBroken(AtRankOrHost, frozen=True, kw_only=True, tag="gpu_broken"):
 class GpuRepaired(Fault, frozen=True, kw_only=True, tag="gpu_repaired"):
     """The target's broken GPUs work again. Hosts that spares have replaced are not affected."""
 
-    TRAITS = Trait.ON_REQUEST | Trait.ONLY_FIRST
-
     replica: int
 
 
 class OutOfMemory(Fault, frozen=True, kw_only=True, tag="out_of_memory"):
     """The next device allocation fails. The error is fatal to the rank's process."""
-
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME
 
     rank: Rank
 
@@ -54,7 +46,6 @@ class Slow(AtRankOrHost, frozen=True, kw_only=True, tag="slow"):
     period: if set, the target is slow only during the first half of every ``period`` seconds
     """
 
-    TRAITS = Trait.TRAINER
     ONE_OF = ("rank", "host", "replica")
 
     replica: int | None = None
@@ -74,8 +65,6 @@ class CorruptGradient(Fault, frozen=True, kw_only=True, tag="corrupt_gradient"):
     bits: how many bits flip
     """
 
-    TRAITS = Trait.ON_REQUEST
-
     rank: Rank
     probability: float | None = None
     bits: int = 1
@@ -85,8 +74,6 @@ class NanGradient(Fault, frozen=True, kw_only=True, tag="nan_gradient"):
     """One backward pass gives NaN, and the emulated process ends. If the job sets ``not_finite`` to
     ``exclude``, the step is instead retried without that replica, as with ``inf_gradient``."""
 
-    TRAITS = Trait.TRAINER
-
     rank: Rank
 
 
@@ -94,8 +81,6 @@ class InfGradient(Fault, frozen=True, kw_only=True, tag="inf_gradient"):
     """The next backward pass of the rank overflows, once. The summed gradient is then infinite at all
     replicas. The scalars sent with the votes show this, and every replica skips the update. (In fidelity
     ``fingerprint`` gradients are digests, so a special digest is summed instead.)"""
-
-    TRAITS = Trait.TRAINER
 
     rank: Rank
 
@@ -107,8 +92,6 @@ class CorruptParameter(Fault, frozen=True, kw_only=True, tag="corrupt_parameter"
     bits: how many bits flip
     """
 
-    TRAITS = Trait.ON_REQUEST
-
     rank: Rank
     bits: int = 1
 
@@ -118,8 +101,6 @@ class CorruptOptimizer(Fault, frozen=True, kw_only=True, tag="corrupt_optimizer"
 
     bits: how many bits flip
     """
-
-    TRAITS = Trait.ON_REQUEST
 
     rank: Rank
     bits: int = 1

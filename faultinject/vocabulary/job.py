@@ -7,31 +7,23 @@ They involve a scheduler, real files or the training script, which the emulator 
 from typing import Literal
 
 from ..shape import Rank
-from .base import Fault, Trait
+from .base import Fault
 
 
 class AllReplicasCrash(Fault, frozen=True, kw_only=True, tag="all_replicas_crash"):
     """Every process that trains is killed at once. The launcher and the store survive."""
 
-    TRAITS = Trait.TRAINER | Trait.ANY_TIME | Trait.RECOVERING
-
 
 class AllReplicasRaise(Fault, frozen=True, kw_only=True, tag="all_replicas_raise"):
     """The training loop of every replica raises an exception once. No committed step may be lost."""
-
-    TRAITS = Trait.TRAINER
 
 
 class StepAlwaysFails(Fault, frozen=True, kw_only=True, tag="step_always_fails"):
     """Every step raises an exception until the job has ended, saved, and is submitted again."""
 
-    TRAITS = Trait.TRAINER
-
 
 class LauncherKilled(Fault, frozen=True, kw_only=True, tag="launcher_killed"):
     """The process that the scheduler started is killed, and the job is submitted again."""
-
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.RECOVERING
 
 
 class JobKilled(Fault, frozen=True, kw_only=True, tag="job_killed"):
@@ -46,8 +38,6 @@ class JobKilled(Fault, frozen=True, kw_only=True, tag="job_killed"):
         step. Each process counts from 1. The default is the first operation that writes a checkpoint
     """
 
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.RECOVERING | Trait.VARIED
-
     folder: Literal["same", "moved", "checkpoints_only", "begin_with", "unmounted", "url"] = "same"
     operation: int = 0
 
@@ -55,40 +45,28 @@ class JobKilled(Fault, frozen=True, kw_only=True, tag="job_killed"):
 class Notice(Fault, frozen=True, kw_only=True, tag="notice"):
     """The scheduler sends SIGTERM, kills the job after ``seconds``, and submits it again."""
 
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.RECOVERING
-
     seconds: float = 60.0
 
 
 class SecondSubmission(Fault, frozen=True, kw_only=True, tag="second_submission"):
     """The job is submitted a second time while it runs. The second submission must not train."""
 
-    TRAITS = Trait.TRAINER
-
 
 class SecondJob(Fault, frozen=True, kw_only=True, tag="second_job"):
     """The same script runs as another job, with this job's folder of checkpoints. Neither may take or delete
     a checkpoint of the other."""
 
-    TRAITS = Trait.TRAINER | Trait.AFTER_A_SAVE | Trait.ONLY_FIRST
-
 
 class ForeignFiles(Fault, frozen=True, kw_only=True, tag="foreign_files"):
     """An operator puts an export and a backup beside the checkpoints. The job must leave them alone."""
-
-    TRAITS = Trait.TRAINER | Trait.AFTER_A_SAVE
 
 
 class KeysExpired(Fault, frozen=True, kw_only=True, tag="keys_expired"):
     """The job's credentials for the object store expire, and new ones are written to their file."""
 
-    TRAITS = Trait.ON_REQUEST | Trait.AFTER_A_SAVE
-
 
 class CheckpointUnreadable(Fault, frozen=True, kw_only=True, tag="checkpoint_unreadable"):
     """Reads of checkpoints fail with an I/O error, at one replica or by default at all."""
-
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.NEEDS_CHECKPOINTS
 
     replica: int | None = None
     duration: float
@@ -97,16 +75,12 @@ class CheckpointUnreadable(Fault, frozen=True, kw_only=True, tag="checkpoint_unr
 class DiskSlow(Fault, frozen=True, kw_only=True, tag="disk_slow"):
     """Each file of a checkpoint takes ``seconds`` longer to write."""
 
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.NEEDS_CHECKPOINTS
-
     seconds: float
     duration: float
 
 
 class Evaluation(Fault, frozen=True, kw_only=True, tag="evaluation"):
     """The replica spends ``duration`` inside ``job.pause()``, as it would for an evaluation."""
-
-    TRAITS = Trait.TRAINER
 
     replica: int
     duration: float
@@ -119,16 +93,12 @@ class BadNode(Fault, frozen=True, kw_only=True, tag="bad_node"):
     symptom: with ``hang``, each life on that node hangs in its first step instead, and only a spare helps
     """
 
-    TRAITS = Trait.REPLICAS | Trait.ONLY_FIRST
-
     rank: Rank
     symptom: Literal["uncorrectable_ecc", "hang"] = "uncorrectable_ecc"
 
 
 class NodeLost(Fault, frozen=True, kw_only=True, tag="node_lost"):
     """The ``fthsdp node`` that runs the rank is killed, and a new one joins."""
-
-    TRAITS = Trait.ON_REQUEST
 
     rank: Rank
 
@@ -140,13 +110,9 @@ class Order(Fault, frozen=True, kw_only=True, tag="order"):
         job and launch it again; or stop it, ``skip`` the samples of its last step, and go back before them
     """
 
-    TRAITS = Trait.TRAINER | Trait.ONLY_FIRST | Trait.VARIED
-
     replica: int
     order: Literal["save", "leave", "go_back", "stop", "skip"]
 
 
 class LivePage(Fault, frozen=True, kw_only=True, tag="live_page"):
     """An operator opens the live page of the status. It must not show a dead job as running."""
-
-    TRAITS = Trait.TRAINER

@@ -5,7 +5,7 @@ is kept. What a fault can do to the runtime is therefore to delay messages, to b
 let messages of different links overtake each other.
 """
 
-from .base import PLACES, AtPlace, Fault, Group, Link, Trait
+from .base import PLACES, AtPlace, Fault, Group, Link
 
 
 class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
@@ -16,7 +16,6 @@ class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
     the first side are lost: the first of two groups, the link's first rank, or the building.
     """
 
-    TRAITS = Trait.REPLICAS
     ONE_OF = ("groups", "link", "building")
 
     groups: tuple[Group, ...] | None = None
@@ -29,7 +28,6 @@ class Partition(Fault, frozen=True, kw_only=True, tag="partition"):
 class LinkFlap(AtPlace, frozen=True, kw_only=True, tag="link_flap"):
     """Links are down. Transfers over them fail with retries exceeded."""
 
-    TRAITS = Trait.REPLICAS
     ONE_OF = (*PLACES, "link")
 
     link: Link | None = None
@@ -56,8 +54,6 @@ class MessageLoss(MessageFault, frozen=True, kw_only=True, tag="message_loss"):
 class MessageDelay(MessageFault, frozen=True, kw_only=True, tag="message_delay"):
     """Every message takes ``seconds`` longer. A connection on which one is late by 15 s is reset."""
 
-    TRAITS = Trait.REPLICAS
-
     seconds: float
 
 
@@ -71,14 +67,10 @@ class MessageReorder(MessageFault, frozen=True, kw_only=True, tag="message_reord
 class MessageDuplicate(MessageFault, frozen=True, kw_only=True, tag="message_duplicate"):
     """A ``share`` of messages between replicas arrives twice. The copy follows the original directly."""
 
-    TRAITS = Trait.REPLICAS
-
     share: float
 
 
 class BandwidthLoss(MessageFault, frozen=True, kw_only=True, tag="bandwidth_loss"):
     """Bandwidth is divided by ``factor``."""
-
-    TRAITS = Trait.REPLICAS
 
     factor: float

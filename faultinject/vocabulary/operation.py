@@ -1,12 +1,10 @@
 """Launcher faults and operator actions."""
 
-from .base import Fault, Trait
+from .base import Fault
 
 
 class LauncherDelay(Fault, frozen=True, kw_only=True, tag="launcher_delay"):
     """The next restart begins ``seconds`` late."""
-
-    TRAITS = Trait.REPLICAS | Trait.AT_A_RETURN
 
     replica: int
     seconds: float
@@ -15,15 +13,11 @@ class LauncherDelay(Fault, frozen=True, kw_only=True, tag="launcher_delay"):
 class LauncherEarly(Fault, frozen=True, kw_only=True, tag="launcher_early"):
     """The launcher starts a healthy replica a second time. The earlier incarnation must be fenced."""
 
-    TRAITS = Trait.REPLICAS
-
     replica: int
 
 
 class LauncherTwice(Fault, frozen=True, kw_only=True, tag="launcher_twice"):
     """The next restart starts the replica twice, ``seconds`` apart."""
-
-    TRAITS = Trait.ON_REQUEST | Trait.AT_A_RETURN
 
     replica: int
     seconds: float
@@ -31,8 +25,6 @@ class LauncherTwice(Fault, frozen=True, kw_only=True, tag="launcher_twice"):
 
 class LauncherDown(Fault, frozen=True, kw_only=True, tag="launcher_down"):
     """The launcher neither notices deaths nor restarts."""
-
-    TRAITS = Trait.TRAINER
 
     replica: int
     duration: float
@@ -45,8 +37,6 @@ class Drain(Fault, frozen=True, kw_only=True, tag="drain"):
         last, after a checkpoint. The crash test always sends SIGTERM.
     """
 
-    TRAITS = Trait.TRAINER
-
     replica: int
     duration: float
     sigterm: bool = False
@@ -55,15 +45,11 @@ class Drain(Fault, frozen=True, kw_only=True, tag="drain"):
 class ScaleDown(Fault, frozen=True, kw_only=True, tag="scale_down"):
     """The replica leaves between two steps, permanently."""
 
-    TRAITS = Trait.ON_REQUEST
-
     replica: int
 
 
 class ScaleUp(Fault, frozen=True, kw_only=True, tag="scale_up"):
     """The operator adds a removed replica again. This also cancels a removal that is pending."""
-
-    TRAITS = Trait.SEQUEL
 
     replica: int
 
@@ -71,8 +57,6 @@ class ScaleUp(Fault, frozen=True, kw_only=True, tag="scale_up"):
 class ConfigChanged(Fault, frozen=True, kw_only=True, tag="config_changed"):
     """The operator restarts one replica with another configuration. The job refuses it (job fatal, design
     3.4), and after ``duration`` the operator starts it with the right one."""
-
-    TRAITS = Trait.ON_REQUEST | Trait.ONLY_FIRST
 
     replica: int
     duration: float
@@ -83,8 +67,6 @@ class OtherProgram(Fault, frozen=True, kw_only=True, tag="other_program"):
 
     The job must admit none of them (design 3.13). An emulation with this fault sets ``prove`` by default.
     """
-
-    TRAITS = Trait.ON_REQUEST
 
     replica: int
     duration: float

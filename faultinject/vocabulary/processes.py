@@ -3,7 +3,7 @@
 from typing import Literal
 
 from ..shape import Rank
-from .base import AtPlace, AtRankOrHost, Fault, Trait
+from .base import AtPlace, AtRankOrHost, Fault
 
 
 class Crash(AtPlace, frozen=True, kw_only=True, tag="crash"):
@@ -11,8 +11,6 @@ class Crash(AtPlace, frozen=True, kw_only=True, tag="crash"):
 
     If the target is a rack or a building, all its replicas are hit at the same instant, as when power fails.
     """
-
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.RECOVERING
 
 
 class Hang(Fault, frozen=True, kw_only=True, tag="hang"):
@@ -23,8 +21,6 @@ class Hang(Fault, frozen=True, kw_only=True, tag="hang"):
     a time-out must name (design 3.4).
     """
 
-    TRAITS = Trait.ON_REQUEST
-
     rank: Rank
     variant: Literal["never_joins", "joins_and_stalls"] = "joins_and_stalls"
 
@@ -32,15 +28,11 @@ class Hang(Fault, frozen=True, kw_only=True, tag="hang"):
 class HangAtStart(Fault, frozen=True, kw_only=True, tag="hang_at_start"):
     """The process ends, and the process that replaces it hangs during start-up."""
 
-    TRAITS = Trait.ON_REQUEST
-
     rank: Rank
 
 
 class ReplicaLostForEver(Fault, frozen=True, kw_only=True, tag="replica_lost_for_ever"):
     """The replica ends and is never restarted."""
-
-    TRAITS = Trait.ON_REQUEST
 
     replica: int
 
@@ -48,8 +40,6 @@ class ReplicaLostForEver(Fault, frozen=True, kw_only=True, tag="replica_lost_for
 class Zombie(Fault, frozen=True, kw_only=True, tag="zombie"):
     """The replica freezes, is replaced, and resumes after ``delay``. Nothing that the old processes do may
     have an effect."""
-
-    TRAITS = Trait.REPLICAS
 
     replica: int
     delay: float
@@ -61,15 +51,11 @@ class Pause(AtPlace, frozen=True, kw_only=True, tag="pause"):
     A pause shorter than the replica's lease makes it a straggler. During a longer one, the lease expires.
     """
 
-    TRAITS = Trait.TRAINER | Trait.ANY_TIME
-
     duration: float
 
 
 class ClockSkew(AtRankOrHost, frozen=True, kw_only=True, tag="clock_skew"):
     """Clocks and timers run ``rate`` times as fast. No decision may assume that two clocks agree."""
-
-    TRAITS = Trait.TRAINER
 
     rate: float
     duration: float
@@ -77,7 +63,5 @@ class ClockSkew(AtRankOrHost, frozen=True, kw_only=True, tag="clock_skew"):
 
 class ClockJump(AtRankOrHost, frozen=True, kw_only=True, tag="clock_jump"):
     """Clocks jump by ``jump`` seconds, which may be negative."""
-
-    TRAITS = Trait.TRAINER
 
     jump: float

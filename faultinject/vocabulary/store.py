@@ -1,6 +1,6 @@
 """Faults of the consensus store: latency, outages, lost data and lost answers."""
 
-from .base import Fault, Trait
+from .base import Fault
 
 
 class StoreSlow(Fault, frozen=True, kw_only=True, tag="store_slow"):
@@ -13,8 +13,6 @@ class StoreSlow(Fault, frozen=True, kw_only=True, tag="store_slow"):
 class StoreAway(Fault, frozen=True, kw_only=True, tag="store_away"):
     """The store is unreachable."""
 
-    TRAITS = Trait.TRAINER
-
     duration: float
 
 
@@ -22,15 +20,11 @@ class StoreRestart(Fault, frozen=True, kw_only=True, tag="store_restart"):
     """The store restarts with its data. Connections are reset, so answers and watch events in flight are
     lost."""
 
-    TRAITS = Trait.TRAINER
-
     duration: float
 
 
 class StoreLostAnswer(Fault, frozen=True, kw_only=True, tag="store_lost_answer"):
     """The next ``count`` writes take effect, and their answers are lost."""
-
-    TRAITS = Trait.TRAINER
 
     count: int = 1
 
@@ -38,20 +32,14 @@ class StoreLostAnswer(Fault, frozen=True, kw_only=True, tag="store_lost_answer")
 class StoreLeaderChange(Fault, frozen=True, kw_only=True, tag="store_leader_change"):
     """The consensus store elects a new leader. Meanwhile writes fail, and reads may be stale."""
 
-    TRAITS = Trait.TRAINER
-
     duration: float
 
 
 class StoreEmpty(Fault, frozen=True, kw_only=True, tag="store_empty"):
     """The store restarts without its data."""
 
-    TRAITS = Trait.TRAINER | Trait.ONLY_FIRST
-
 
 class StoreRestoredOld(Fault, frozen=True, kw_only=True, tag="store_restored_old"):
     """The store is restored from a backup, ``versions`` behind."""
-
-    TRAITS = Trait.TRAINER | Trait.ONLY_FIRST
 
     versions: int

@@ -3,7 +3,7 @@
 from typing import Literal
 
 from ..shape import Rank
-from .base import AtRankOrHost, AtRankOrReplica, Fault, Trait
+from .base import AtRankOrHost, AtRankOrReplica, Fault
 
 Damage = Literal["torn", "truncated", "missing"]
 
@@ -20,8 +20,6 @@ class CorruptRange(Fault, frozen=True, kw_only=True, tag="corrupt_range"):
     """One bit flips in the next ``count`` pieces of state that a source replica sends. Their checksums fail,
     and the catcher requests them again, from another donor if there is one."""
 
-    TRAITS = Trait.REPLICAS | Trait.AT_A_DONOR
-
     rank: Rank
     count: int = 1
 
@@ -29,15 +27,11 @@ class CorruptRange(Fault, frozen=True, kw_only=True, tag="corrupt_range"):
 class DonorLost(Fault, frozen=True, kw_only=True, tag="donor_lost"):
     """The next source replica that this rank asks dies."""
 
-    TRAITS = Trait.REPLICAS | Trait.AT_A_RETURN
-
     rank: Rank
 
 
 class DonorSlow(AtRankOrReplica, frozen=True, kw_only=True, tag="donor_slow"):
     """Serving the state takes ``factor`` times as long."""
-
-    TRAITS = Trait.REPLICAS | Trait.AT_A_DONOR
 
     factor: float
     duration: float
@@ -47,8 +41,6 @@ class CheckpointDamaged(Fault, frozen=True, kw_only=True, tag="checkpoint_damage
     """A shard of the newest checkpoint is ``torn``, ``truncated`` or ``missing``. A torn shard fails its
     checksum. If there is no checkpoint yet, the next one is damaged."""
 
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.NEEDS_CHECKPOINTS
-
     position: int
     damage: Damage = "torn"
 
@@ -56,15 +48,11 @@ class CheckpointDamaged(Fault, frozen=True, kw_only=True, tag="checkpoint_damage
 class DiskFull(AtRankOrHost, frozen=True, kw_only=True, tag="disk_full"):
     """Checkpoints cannot be written. They are never recorded in the head."""
 
-    TRAITS = Trait.ANY_JOB | Trait.ANY_TIME | Trait.NEEDS_CHECKPOINTS
-
     duration: float
 
 
 class LoaderStuck(AtRankOrReplica, frozen=True, kw_only=True, tag="loader_stuck"):
     """The data loader blocks. A step that begins within ``duration`` waits."""
-
-    TRAITS = Trait.TRAINER
 
     duration: float
 
@@ -72,16 +60,12 @@ class LoaderStuck(AtRankOrReplica, frozen=True, kw_only=True, tag="loader_stuck"
 class LoaderSlow(AtRankOrReplica, frozen=True, kw_only=True, tag="loader_slow"):
     """Each step waits ``seconds`` for its samples."""
 
-    TRAITS = Trait.TRAINER
-
     seconds: float
     duration: float
 
 
 class LoaderKilled(Fault, frozen=True, kw_only=True, tag="loader_killed"):
     """Prefetched samples are lost; reading them again takes ``seconds``."""
-
-    TRAITS = Trait.TRAINER
 
     rank: Rank
     seconds: float

@@ -12,7 +12,15 @@ from typing import Final
 import msgspec
 
 from conformance.crashtest._trial import PACKAGE, Trial
-from conformance.crashtest.faults import FIRST_POINT, SUPPORTED, Case, Menu, as_json, kinds_with
+from conformance.crashtest.faults import (
+    FIRST_POINT,
+    NEED_CHECKPOINTS,
+    ON_REQUEST,
+    SUPPORTED,
+    Case,
+    Menu,
+    as_json,
+)
 from conformance.crashtest.findings import PARTS, Aspect, Finding
 from conformance.crashtest.judge import Verdict
 from conformance.crashtest.log import TestFault
@@ -21,7 +29,6 @@ from conformance.crashtest.run import Run
 from conformance.crashtest.servers import Servers
 from conformance.whole_jobs.recipe import Recipe
 from faultinject import vocabulary as v
-from faultinject.vocabulary.base import Trait
 
 from . import cluster
 from .draw import CHANGES, WITH_NODES
@@ -35,7 +42,7 @@ ENDING: Final = (
     "notice",
     "order",
     "live_page",
-    *kinds_with(Trait.NEEDS_CHECKPOINTS),
+    *NEED_CHECKPOINTS,
 )
 HARMLESS: Final = ("evaluation", "store_lost_answer", "message_delay", "disk_slow")  # no replica leaves
 READ_AHEAD: Final = (
@@ -126,7 +133,7 @@ class DrawnTrial(Trial):
         }
         without = [
             *IMPOSSIBLE.get(recipe.cluster, ()),
-            *(kind for kind in kinds_with(Trait.ON_REQUEST) if not wanted.get(kind)),
+            *(kind for kind in ON_REQUEST if not wanted.get(kind)),
         ]
         without += ENDING * (recipe.habit == "early_stop")  # a new launch would continue the job
         # A replica that is away when the others leave their loops has nobody to catch up with.
