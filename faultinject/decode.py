@@ -21,7 +21,14 @@ def decode_of_kinds[Kind: Fault](raw: Any, place: str, kinds: Mapping[str, type[
     if not isinstance(raw, dict):
         write = 'write an object, as {"kind": "crash", ...}'
         raise ScheduleError(f"{place}: {shown(raw)} is not a fault; {write}")
-    cls = _class_of(raw, place, kinds)
+    if "kind" not in raw:
+        raise ScheduleError(f"{place}.kind: missing; {choose('', kinds)}")
+    if not isinstance(kind := raw["kind"], str) or kind not in kinds:
+        if isinstance(kind, str) and kind in KINDS | JOB_KINDS:
+            command = "crashtest" if kind in JOB_KINDS else "emulate"
+            raise ScheduleError(f"{place}.kind: {kind} cannot be injected here; give it to fthsdp {command}")
+        raise ScheduleError(f"{place}.kind: {shown(kind)} is not a kind of fault; {choose(str(kind), kinds)}")
+    cls = kinds[kind]
     fields = msgspec.structs.fields(cls)
     refuse_unknown(raw, ["kind", *(field.name for field in fields)], f"{place}.", f"a field of {raw['kind']}")
     for field in fields:
@@ -56,16 +63,3 @@ def refuse_unknown(names: Iterable[str], known: Iterable[str], before: str, what
         if name not in known:
             place = f"{before}{name if name.isidentifier() else shown(name)}"
             raise ScheduleError(f"{place}: {shown(name)} is not {what}; {choose(name, known)}")
-
-
-def _class_of[Kind: Fault](raw: dict[str, Any], place: str, kinds: Mapping[str, type[Kind]]) -> type[Kind]:
-    if "kind" not in raw:
-        raise ScheduleError(f"{place}.kind: missing; {choose('', kinds)}")
-    kind = raw["kind"]
-    if isinstance(kind, str) and kind not in kinds and kind in KINDS | JOB_KINDS:
-        command = "crashtest" if kind in JOB_KINDS else "emulate"
-        raise ScheduleError(f"{place}.kind: {kind} cannot be injected here; give it to fthsdp {command}")
-    if not isinstance(kind, str) or kind not in kinds:
-        remedy = choose(str(kind), kinds)
-        raise ScheduleError(f"{place}.kind: {shown(kind)} is not a kind of fault; {remedy}")
-    return kinds[kind]

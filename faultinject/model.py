@@ -150,17 +150,13 @@ def _patterned(
     for now, rank, cause in arrivals:
         at = round(now, 3)
         if offenders and rng.random() < patterns.offender_share:
-            rank = _on_host(shape, rng, rng.choice(offenders))
+            replica, host = divmod(rng.choice(offenders), shape.hosts_per_replica)
+            first = host * RANKS_PER_HOST
+            rank = replica, rng.randrange(first, min(first + RANKS_PER_HOST, shape.ranks_per_replica))
         if patterns.bursts and rng.random() < patterns.bursts:
             yield (_power_fails(shape, rng, rank, at),)
         else:
             yield strike(cause, rng, rank, at)
-
-
-def _on_host(shape: JobShape, rng: Random, number: int) -> Rank:
-    replica, host = divmod(number, shape.hosts_per_replica)
-    first = host * RANKS_PER_HOST
-    return replica, rng.randrange(first, min(first + RANKS_PER_HOST, shape.ranks_per_replica))
 
 
 def _power_fails(shape: JobShape, rng: Random, rank: Rank, at: float) -> AnyFault:

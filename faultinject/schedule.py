@@ -61,7 +61,11 @@ def _schedule(raw: Any, shape: JobShape | None, kinds: Mapping[str, type[Any]]) 
     _check_schema(raw["schema"])
     refuse_unknown(raw, Schedule.__struct_fields__, "", "a part of a schedule")
     job = None if raw.get("job") is None else decode_job(raw["job"])
-    faults = _faults(raw)
+    if "faults" not in raw:
+        raise ScheduleError('faults: missing; write "faults": [...], which may be empty')
+    if not isinstance(faults := raw["faults"], list):
+        raise ScheduleError(f"faults: {shown(faults)} is not a list; write a list of faults")
+    check_number(faults)
     schedule = Schedule(
         job=job, faults=tuple(decode_of_kinds(f, f"faults[{i}]", kinds) for i, f in enumerate(faults))
     )
@@ -103,15 +107,6 @@ def _line(value: Any) -> str:
 def _check_schema(number: Any) -> None:
     if why := refusal(number, SCHEMA, "schema"):
         raise ScheduleError(why)
-
-
-def _faults(raw: dict[str, Any]) -> list[Any]:
-    if "faults" not in raw:
-        raise ScheduleError('faults: missing; write "faults": [...], which may be empty')
-    if not isinstance(raw["faults"], list):
-        raise ScheduleError(f"faults: {shown(raw['faults'])} is not a list; write a list of faults")
-    check_number(raw["faults"])
-    return raw["faults"]
 
 
 def check_number(faults: Sequence[Any]) -> None:

@@ -40,7 +40,7 @@ from .exports import Exports
 from .findings import UNDISTURBED, Aspect, Finding, Held, Leeway
 from .history import History, Step, history_of
 from .records import AWAITED_STEPS, Ended, FailedTrial, Raced, Saved, Struck, Update, Wrote
-from .restores import PlainRestores, Restores, overwritten_values, replicas_differ
+from .restores import PlainRestores, overwritten_values, replicas_differ, wrong_restores
 from .run import Run
 from .sums import wrong_sums
 
@@ -280,7 +280,7 @@ class Judge:
         flipped = _first_onset(run, FLIPS_STATE)
         steps = [step for step in history.all_steps if step.place < flipped]
         if history.trainer is not None:
-            yield from Restores(steps, run.records[:flipped], self.leeway, held).findings()
+            yield from wrong_restores(steps, run.records[:flipped], self.leeway, held)
         if flipped < len(run.records):
             steps += history.steps[-1:]
         for step in steps:

@@ -6,6 +6,7 @@ also apply to an elastic job, whose steps vary between runs.
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -68,73 +69,64 @@ def overwritten_values(steps: Sequence[Step], expected: Sequence[Step], leeway: 
     return {name for by_step in by_start.values() for names in by_step for name in names - by_step[-1]}
 
 
-class Restores:
-    """Checks that each state which a Trainer loaded from a checkpoint or a peer equals the original.
+def wrong_restores(
+    steps: Sequence[Step], records: Sequence[Record], leeway: Leeway, held: Held
+) -> Iterator[Finding]:
+    """Yield how a state that a Trainer loaded from a checkpoint or a peer, or a loop's final state, differs
+    from the original. ``steps`` include lost ones. ``held`` collects, by aspect, the steps that passed."""
+    compare = partial(_compare, leeway, held)
+    reached: dict[str, str] = {}  # by start: the state that its last update has left
+    for step in steps:
+        for start, view in step.views.items():
+            if reached.get(start) != view.first.base:
+                earlier = [each for each in _ending_at(steps, step.number) if each.place < step.place]
+                named = [each for each in earlier if each.view.first.lineage == view.first.base]
+                # A shrunk replica's state is not recorded, and rounds otherwise than a lost step's.
+                is_named = any(each.view.first.lineage == view.first.base for each in steps)
+                yield from compare(view, step.number, named if is_named else earlier, step)
+            reached[start] = view.first.lineage
+    ends: dict[str, View] = defaultdict(View)
+    for record in records:
+        if isinstance(record, Ended):
+            state = record.state
+            state.replica, state.position, state.world = record.replica, record.position, record.world
+            ends[record.start].add(state)
+    for view in ends.values():
+        yield from compare(view, view.first.step, _ending_at(steps, view.first.step), None)
 
-    steps: all steps of the run, including lost ones
-    held:  collects, for each aspect, the steps at which the comparison passed
+
+def _ending_at(steps: Sequence[Step], number: int) -> list[Step]:
+    before = (step for step in steps if step.number == number - 1)
+    return [step for step in before if step.view.is_complete and step.view.after.updates]
+
+
+def _compare(
+    leeway: Leeway, held: Held, view: View, number: int, sources: list[Step], counted: Step | None
+) -> list[Finding]:
+    """Return findings on how the restored state ``view`` differs from the state that it should equal.
+
+    number:   the step number to report in the findings
+    sources:  the steps whose result may have been restored. The last one with matching weights is used,
+              or else the last of all
+    counted:  the step for which passed checks are recorded; None if ``view`` is a loop's final state
     """
-
-    def __init__(self, steps: Sequence[Step], records: Sequence[Record], leeway: Leeway, held: Held) -> None:
-        self._steps = steps
-        self._records = records
-        self._leeway = leeway
-        self._held = held
-
-    def findings(self) -> Iterator[Finding]:
-        """Yield the mismatches in each process's state after a load, and in each loop's final state."""
-        reached: dict[str, str] = {}  # by start: the state that its last update has left
-        for step in self._steps:
-            for start, view in step.views.items():
-                if reached.get(start) != view.first.base:
-                    earlier = [each for each in self._ending_at(step.number) if each.place < step.place]
-                    named = [each for each in earlier if each.view.first.lineage == view.first.base]
-                    # A shrunk replica's state is not recorded, and rounds otherwise than a lost step's.
-                    is_named = any(each.view.first.lineage == view.first.base for each in self._steps)
-                    yield from self._compare(view, step.number, named if is_named else earlier, step)
-                reached[start] = view.first.lineage
-        ends: dict[str, View] = defaultdict(View)
-        for record in self._records:
-            if isinstance(record, Ended):
-                state = record.state
-                state.replica, state.position, state.world = record.replica, record.position, record.world
-                ends[record.start].add(state)
-        for view in ends.values():
-            yield from self._compare(view, view.first.step, self._ending_at(view.first.step), None)
-
-    def _ending_at(self, number: int) -> list[Step]:
-        steps = (step for step in self._steps if step.number == number - 1)
-        return [step for step in steps if step.view.is_complete and step.view.after.updates]
-
-    def _compare(self, view: View, number: int, sources: list[Step], counted: Step | None) -> list[Finding]:
-        """Return findings on how the restored state ``view`` differs from the state that it should equal.
-
-        number:   the step number to report in the findings
-        sources:  the steps whose result may have been restored. The last one with matching weights is used,
-                  or else the last of all
-        counted:  the step for which passed checks are recorded; None if ``view`` is a loop's final state
-        """
-        if not (view.is_complete and sources):
-            return []
-        # A new store may name states anew, so any source with these weights can be the right one.
-        fitting = [
-            each for each in sources if not unequal_bits("weights", view, each.view.after, "", self._leeway)
-        ]
-        source = (fitting or sources)[-1]
-        found: dict[Aspect, list[Difference]] = {}
-        for part, aspect in PARTS.items():
-            if any(not self._leeway.skips(name) for name in source.view.after.tensors(part)):
-                other = f"the state that step {source.number} left"
-                found.setdefault(aspect, []).extend(
-                    unequal_bits(part, view, source.view.after, other, self._leeway)
-                )
-        findings = []
-        prefix = f"replica {view.first.replica} {'goes on' if counted else 'ends'} with another state: "
-        for aspect, differences in found.items():
-            findings += self._leeway.findings(aspect, number, prefix, differences)
-            if counted and not differences:
-                self._held[aspect].add(counted)
-        return findings
+    if not (view.is_complete and sources):
+        return []
+    # A new store may name states anew, so any source with these weights can be the right one.
+    fitting = [each for each in sources if not unequal_bits("weights", view, each.view.after, "", leeway)]
+    source = (fitting or sources)[-1]
+    found: dict[Aspect, list[Difference]] = {}
+    for part, aspect in PARTS.items():
+        if any(not leeway.skips(name) for name in source.view.after.tensors(part)):
+            other = f"the state that step {source.number} left"
+            found.setdefault(aspect, []).extend(unequal_bits(part, view, source.view.after, other, leeway))
+    findings = []
+    prefix = f"replica {view.first.replica} {'goes on' if counted else 'ends'} with another state: "
+    for aspect, differences in found.items():
+        findings += leeway.findings(aspect, number, prefix, differences)
+        if counted and not differences:
+            held[aspect].add(counted)
+    return findings
 
 
 class PlainRestores:

@@ -62,9 +62,7 @@ class Run:
     records: list[Record] = field(default_factory=list)
     notes: Notes = field(default_factory=Notes)
     last_checkpoint: int = 0  # the step of the newest one that a launched job has left in its folder
-    idle: frozenset[int] = (
-        frozenset()
-    )  # the indices of the faults that never struck, or struck and never acted
+    idle: frozenset[int] = frozenset()  # the indices of the faults that never struck, or never acted
 
     @property
     def output(self) -> Path:

@@ -6,13 +6,13 @@ class TestMine(ScaleConformance):
         return "train.py --steps 8"
 """
 
+from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-import hypothesis
 import pytest
 
-from conformance.examples import example_settings
+from conformance.examples import for_all
 from conformance.suite import Conformance
 from faultinject import JobShape, Schedule
 from faultinject.strategies import run_schedules
@@ -40,11 +40,4 @@ class ScaleConformance(Conformance):
         last = self.shape.replicas - 1, self.shape.ranks_per_replica - 1
         loss = Crash(rank=last, step=1, point="compute.bucket")
         dry_run(script, Schedule(job=self.shape, faults=(loss,)), seed=self.seed)
-
-        @hypothesis.seed(self.seed)
-        @example_settings(self.examples)
-        @hypothesis.given(schedule=run_schedules(self.shape))
-        def holds(schedule: Schedule) -> None:
-            dry_run(script, schedule, seed=self.seed)
-
-        holds()
+        for_all(run_schedules(self.shape), partial(dry_run, script, seed=self.seed), self.examples, self.seed)

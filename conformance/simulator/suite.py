@@ -23,12 +23,6 @@ from emulator.simulator.history import History, dumps
 from emulator.simulator.reduce import reduced, write_failure
 
 
-def histories(seed: int) -> st.SearchStrategy[History]:
-    """Return a strategy for the histories of ``fthsdp fuzz --simulator --seed SEED``. Hypothesis chooses
-    whole ones, because it would otherwise spend a few dozen examples on variants of its first."""
-    return st.integers(0, 1 << 32).map(partial(numbered, seed))
-
-
 class SimulatorConformance(Conformance):
     """Runs the launcher, nodes, store, drivers, checkpoints and Trainer through ``examples`` histories."""
 
@@ -41,9 +35,10 @@ class SimulatorConformance(Conformance):
         simulator = Simulator()
         failures: dict[str, Broken] = {}  # Hypothesis runs a failing example again
 
+        # Hypothesis chooses whole histories, or it would spend a few dozen examples on variants of its first.
         @hypothesis.seed(self.seed)
         @hypothesis.settings(example_settings(self.examples), phases=[Phase.generate])
-        @hypothesis.given(history=histories(self.seed))
+        @hypothesis.given(history=st.integers(0, 1 << 32).map(partial(numbered, self.seed)))
         def holds(history: History) -> None:
             if not failures and simulator.run(history).findings:
                 small = reduced(history, simulator.run)

@@ -87,8 +87,7 @@ def end_watch(changes: list[s.Change], later: s.Change) -> None:
 
 def write(connect: Connect, endpoint: Endpoint, patience_s: float) -> s.View:
     """Connect, and write heads, records and a lease as a rank does. Return what the store must then show."""
-    place = Place(Served(endpoint, connect), patience_s)
-    return written(place)
+    return written(Place(Served(endpoint, connect), patience_s))
 
 
 def written(place: Place, count: int = 40) -> s.View:

@@ -288,8 +288,6 @@ def _other_feed(recipe: Recipe) -> Any:
         own = Subset(dataset, range(shard, size, shards))
         if recipe.has("uneven", "restarting"):
             own.indices = own.indices[3 * shard :]
-        if recipe.has("old_shards"):
-            return DataLoader(_OldStream(own, str(shard)), BATCH)
         return iter(DataLoader(own, BATCH))
 
     if recipe.has(*SHARDS):

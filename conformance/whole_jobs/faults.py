@@ -6,7 +6,7 @@ gets all of these episodes in one run, unless it is brief. The seed chooses the 
 
 from collections.abc import Iterator
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from faultinject import vocabulary as v
 from faultinject._aims import FIRST_POINT, OUTAGE_CHUNKS
@@ -22,13 +22,6 @@ SLOW_S: Final = 3600.0  # a source stays slow until the job restarts as a whole
 OF_A_ROLLBACK: Final = frozenset(
     {Situation.SAVE_CUT_OFF, Situation.RESTART_FROM_CHECKPOINT, Situation.LOST_IN_RESTORE}
 )
-
-
-class Episodes(NamedTuple):
-    """Holds a job's faults, and the situations that it must meet by them."""
-
-    faults: tuple[Any, ...]
-    situations: frozenset[Situation]
 
 
 class _Writer:
@@ -137,21 +130,22 @@ class _Writer:
             yield v.Crash(rank=(self._b % recipe.replicas, 0), step=14, point="apply.begin")
 
 
-def episodes(recipe: Recipe, seed: int) -> Episodes:
-    """Return the faults for ``recipe``, which is brief, or has three replicas and about ``STEPS`` steps."""
+def episodes(recipe: Recipe, seed: int) -> tuple[tuple[Any, ...], frozenset[Situation]]:
+    """Return the faults for ``recipe``, and the situations that it must meet by them. It is brief, or has
+    three replicas and about ``STEPS`` steps."""
     write = _Writer(recipe, seed)
     if recipe.steps == BRIEF_STEPS:
         # An edit begins a new event log, which no longer shows the restart.
         restarts = not (recipe.edits or recipe.has("corrupted"))
-        return Episodes((*write.brief(),), frozenset([Situation.RESTART_FROM_CHECKPOINT] * restarts))
+        return (*write.brief(),), frozenset([Situation.RESTART_FROM_CHECKPOINT] * restarts)
     if recipe.has("new_rate", "new_batch"):
-        return Episodes((*write.edits(),), frozenset({Situation.REPLICA_AWAY}))
+        return (*write.edits(),), frozenset({Situation.REPLICA_AWAY})
     if recipe.shrinks:
-        return Episodes((*write.shrinking(), *write.rollback()), OF_A_ROLLBACK | {Situation.REPLICA_AWAY})
+        return (*write.shrinking(), *write.rollback()), OF_A_ROLLBACK | {Situation.REPLICA_AWAY}
     situations = set(Situation)
     if not write.outage_s:
         situations.remove(Situation.LONG_OUTAGE)
     if "window" in recipe.config.get("catch_up", {}):  # a slow fetch may outlast it, and then begins anew
         situations.remove(Situation.LONG_RECOVERY)
     faults = (*write.recoveries(), *write.rollback(), *write.last_save(), *write.ending())
-    return Episodes(faults, frozenset(situations))
+    return faults, frozenset(situations)

@@ -33,7 +33,7 @@ SAMPLERS: Final = (
     *("sampler", "global", "private", "carrying", "batches", "split"),
 )
 MAP_DATA: Final = ("loader", *SAMPLERS, "workers", "mixture", "tokens", "damaged", "ramp", "repeated", "list")
-SHARDS: Final = ("sharded", "uneven", "restarting", "bookmarked", "old_shards")
+SHARDS: Final = ("sharded", "uneven", "restarting", "bookmarked")
 STREAMS: Final = (
     *("iterable", "split_stream", "stateful_stream", "old_stream"),
     *("global_stream", "private_stream"),

@@ -19,7 +19,7 @@ Rows = Sequence[int]  # the indices of the samples of a step
 SHUFFLED: Final = ("shuffled", "generator", "distributed", "sampler", "global", "batches", "global_stream")
 # Their order is the runtime's choice, or follows from its seeds.
 UNFORESEEN: Final = (*SHUFFLED, "unreplaced", "subset", "split", "split_stream")
-UNCHECKED: Final = ("drawn", "source", "bytes", "old_stream", "old_shards")
+UNCHECKED: Final = ("drawn", "source", "bytes", "old_stream")
 MIXED_WITHIN: Final = 2  # samples by which a dataset may be ahead of its weight
 
 

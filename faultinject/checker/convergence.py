@@ -29,17 +29,14 @@ class Convergence(Invariant):
         self._met: dict[frozenset[Member], float] = {}
         self._finished: dict[Member, tuple[int, str]] = {}  # with their last state
         self.due = False  # the run was long enough to tell
-        self.recoveries = 0
         self._trained: set[int] = set()  # replicas
         self._contributors: set[Member] = set()  # of the last commit
         self._out: set[int] = set()
         self._drained: set[int] = set()
         self._ended_well: set[int] = set()
 
-    @property
-    def unreturned(self) -> list[int]:
-        """The replicas that have dropped out unasked, and have not been part of a commit since."""
-        return sorted(self._out - self._drained)
+    def finish(self) -> None:
+        self.world.evidence.unreturned = sorted(self._out - self._drained)
 
     def on_crash(self, e: Entry) -> None:
         if not self.world.final and e[3] >= self.world.registered[e[2]]:
@@ -62,7 +59,7 @@ class Convergence(Invariant):
         # If that was its first commit, then it has recovered, and is out again.
         new = {replica for replica, _ in set(head.done.contributors) - self._contributors} & self._trained
         self._contributors = set(head.done.contributors)
-        self.recoveries += len(self._out & (running | new))
+        world.evidence.recoveries += len(self._out & (running | new))
         self._out -= running
         if world.faults.seen:
             self._out |= self._trained - planned
@@ -80,19 +77,8 @@ class Convergence(Invariant):
 
     on_heal = on_fault
 
-    def on_applied(self, e: Entry, life: Life, book: Book | None) -> None:
-        if life.at_top == life.width:
-            self._level(e[1], life)
-
-    def on_installed(self, e: Entry, life: Life) -> None:
-        if life.at_top == life.width:
-            self._level(e[1], life)
-
-    on_initial = on_installed
-
-    def _level(self, t: float, life: Life) -> None:
-        state = life.level
-        if state is None or not self.world.faults.seen:
+    def on_installed(self, e: Entry, life: Life, book: Book | None = None) -> None:
+        if life.at_top != life.width or (state := life.level) is None or not self.world.faults.seen:
             return
         here = self._reached.setdefault(state[1], set())
         here.add(life.key)
@@ -102,7 +88,9 @@ class Convergence(Invariant):
         current = (v for v in world.lives.values() if v.key[1] >= world.registered[v.key[0]])
         well = {v.key for v in current if v.crashed is None} - world.lost.lives
         if here >= well and len(self._met) < GROUPS:
-            self._met.setdefault(frozenset(here), t)
+            self._met.setdefault(frozenset(here), e[1])
+
+    on_initial = on_applied = on_installed
 
     def on_over(self, e: Entry, life: Life) -> None:
         self._finished[life.key] = e[5], e[6]

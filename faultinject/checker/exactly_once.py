@@ -44,8 +44,7 @@ class ExactlyOnce(Invariant):
         self._ledgers: dict[str, list[int]] = {}
         self._pinned: dict[str, list[int]] = {world.config.lineage_root: root}
         self.overlap = Overlap()
-        self.samples = self.fed_samples = self.counted_steps = 0
-        self.is_stream = False
+        self._seen = world.evidence
         self._read: dict[str, int] = {}
         self._probed: dict[str, tuple[str, str]] = {}  # by sample: its digest, and its first reader
 
@@ -90,7 +89,7 @@ class ExactlyOnce(Invariant):
             return
         (bucket, element, fed), book.tally = book.tally, None
         summed = e[9][bucket][element]
-        self.counted_steps += 1
+        self._seen.counted_steps += 1
         if not math.isclose(summed, fed, rel_tol=1e-6):  # it is a float32
             message = f"step {book.base_step}: replica {e[2]}, rank {e[4]} applied a sum that holds "
             self.fail(f"{message}{summed:,.0f} samples, where {fed:,} were loaded", e)
@@ -208,12 +207,12 @@ class ExactlyOnce(Invariant):
         for member, fed in book.fed.items():
             self.checked += len(fed)
             is_complete = len(fed) == self.world.config.ranks_per_replica
-            self.is_stream |= any(each.is_stream for each in fed.values())
+            self._seen.is_stream |= any(each.is_stream for each in fed.values())
             if (loaders := self.world.config.loaders) is not None:
                 shares = {fed[position].part: fed[position].runs for position in loaders if position in fed}
-                self.fed_samples += sum(count for runs in shares.values() for _, _, count in runs)
-            elif is_complete and not self.is_stream:
-                self.fed_samples += book.shares()[member]
+                self._seen.fed_samples += sum(count for runs in shares.values() for _, _, count in runs)
+            elif is_complete and not self._seen.is_stream:
+                self._seen.fed_samples += book.shares()[member]
             if wrong := mismatch(fed, book.ranges[book.index[member]], is_complete):
                 message = f"in round {book.round} at {member[0]}.{member[1]}, {wrong}"
                 self.fail(message, e, round=book.round, members=(member,))
@@ -239,7 +238,7 @@ class ExactlyOnce(Invariant):
             if missing and (lost := self._lost_ranks(book, i)):
                 missing -= lost
             else:
-                self.samples += shares.get(book.contributors[i], 0)
+                self._seen.samples += shares.get(book.contributors[i], 0)
             if missing:
                 r, k = book.contributors[i]
                 message = (

@@ -32,7 +32,7 @@ class Evidence:
     ranks_run:        the most ranks that ran at a time; the others were folded into them
     aborts:           training rounds that were closed
     recoveries:       how often a replica that had dropped out contributed to a commit again
-    unreturned:       the replicas that had dropped out and not done so when the log ended
+    unreturned:       the replicas that had dropped out unasked and not done so when the log ended
     model_positions:  the positions whose digests are known to be those of the script's model
     fed_samples:      committed samples for which all ranks of the replica logged what they were fed
     is_stream:        whether the data is iterable, so that the log has positions in place of rows

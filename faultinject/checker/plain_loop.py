@@ -58,7 +58,6 @@ class PlainLoop:
         self._uncompared: set[str] = set()  # of ``_states``
         self._ignored = set(world.config.loaders or ())  # positions that run the script, or have gone wrong
         self._positions = np.arange(world.config.ranks_per_replica)[:, None]
-        self.steps = 0
 
     def on_placeholder(self, e: Entry, life: Life) -> None:
         self._lives.add(life.key)
@@ -118,7 +117,7 @@ class PlainLoop:
             return False
         if lineage in self._uncompared:
             self._uncompared.remove(lineage)
-            self.steps += 1
+            self._world.evidence.plain_loop_steps += 1
         expected = hashlib.blake2b(state[position].data, digest_size=8).digest()  # as the driver's audit does
         return digest != int.from_bytes(expected, "little")
 

@@ -54,17 +54,24 @@ class LogReader:
 
     def _read(self, path: Path) -> Iterator[Entry]:
         with path.open("rb") as file:
-            for number, offset, payload in self._payloads(path, file):
+            for where, payload in self._payloads(path, file):
+                inflater = zlib.decompressobj()
                 try:
-                    entries = _entries(payload)
-                except CorruptLog as error:
-                    raise CorruptLog(f"{path}: block {number} at byte {offset} {error}") from None
+                    raw = inflater.decompress(payload, MAX_BLOCK)
+                    if not inflater.eof:
+                        raise CorruptLog(f"{where} is incomplete or inflates to more than {MAX_BLOCK} bytes")
+                    entries = _decode(raw)
+                except zlib.error as error:
+                    raise CorruptLog(f"{where} does not inflate: {error}") from None
+                except msgspec.MsgspecError as error:
+                    raise CorruptLog(f"{where} is not an array of entries: {error}") from None
                 yield from entries
 
-    def _payloads(self, path: Path, file: BinaryIO) -> Iterator[tuple[int, int, bytes]]:
+    def _payloads(self, path: Path, file: BinaryIO) -> Iterator[tuple[str, bytes]]:
         number = offset = 0
         while header := file.read(4):
             number += 1
+            where = f"{path}: block {number} at byte {offset}"
             length = int.from_bytes(header, "little")
             if header == MARK and number == 1:
                 newer = int.from_bytes(file.read(4), "little")
@@ -74,28 +81,13 @@ class LogReader:
                 )
             is_blank = not length and _only_zeros_follow(file)
             if len(header) == 4 and not is_blank and not 0 < length <= MAX_COMPRESSED:
-                raise CorruptLog(f"{path}: block {number} at byte {offset} claims {length} bytes")
+                raise CorruptLog(f"{where} claims {length} bytes")
             payload = file.read(length) if len(header) == 4 else b""
             if len(header) < 4 or len(payload) < length or is_blank or _is_torn(payload, file):
-                self.truncated = (
-                    f"{path}: block {number} at byte {offset} is cut off; entries before it were read"
-                )
+                self.truncated = f"{where} is cut off; entries before it were read"
                 return
-            yield number, offset, payload
+            yield where, payload
             offset += 4 + length
-
-
-def _entries(payload: bytes) -> list[Entry]:
-    inflater = zlib.decompressobj()
-    try:
-        raw = inflater.decompress(payload, MAX_BLOCK)
-        if not inflater.eof:
-            raise CorruptLog(f"is incomplete or inflates to more than {MAX_BLOCK} bytes")
-        return _decode(raw)
-    except zlib.error as error:
-        raise CorruptLog(f"does not inflate: {error}") from None
-    except msgspec.MsgspecError as error:
-        raise CorruptLog(f"is not an array of entries: {error}") from None
 
 
 def _only_zeros_follow(file: BinaryIO) -> bool:

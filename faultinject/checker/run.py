@@ -5,7 +5,7 @@ that saw nothing has shown nothing. What a run should have exercised is read off
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from .agreement import Agreement
@@ -233,23 +233,14 @@ class Checker:
 
     def _evidence(self) -> Evidence:
         world, config = self.world, self.world.config
-        convergence, exactly_once = self._by_name[Convergence.name], self._by_name[ExactlyOnce.name]
-        return Evidence(
+        return replace(
+            world.evidence,
             ranks=config.replicas * config.ranks_per_replica,
-            ranks_run=config.replicas * world.most_positions,
             positions=config.ranks_per_replica,
             commits=world.commits,
-            aborts=world.aborts,
-            recoveries=convergence.recoveries,
-            unreturned=convergence.unreturned,
             model_positions=world.audit.model_positions,
-            samples=exactly_once.samples,
-            fed_samples=exactly_once.fed_samples,
-            is_stream=exactly_once.is_stream,
             lacks_loaders=config.loaders is not None,
             unjudged_rounds=world.lost.unjudged_rounds(),
-            plain_loop_steps=self._plain_loop.steps,
-            counted_steps=exactly_once.counted_steps,
         )
 
     def expected(self) -> frozenset[str]:

@@ -13,6 +13,7 @@ from .chain import Chain, Link
 from .corrupt import Corrupt
 from .entries import Config, Entry, Member, Shrunk, typed
 from .faults import Faults
+from .guarantees import Evidence
 from .lives import Life
 from .lost import LostEvidence
 from .rounds import Book, Books
@@ -71,8 +72,7 @@ class World:
         self.epoch = config.store_epoch
         self.now = 0.0
         self.commits = 0
-        self.aborts = 0  # training rounds that were closed
-        self.most_positions = len(self.positions)
+        self.evidence = Evidence(ranks_run=config.replicas * len(self.positions))
         self.built_on = 0  # commits onto a state that a commit had made: somebody had applied that
         self.crashes = 0
         self.rollbacks = 0
@@ -160,7 +160,7 @@ class World:
 
     def on_refold(self, entry: Entry) -> None:
         self.positions = entry[2]
-        self.most_positions = max(self.most_positions, len(self.positions))
+        self.evidence.ranks_run = max(self.evidence.ranks_run, self.config.replicas * len(self.positions))
         if self.open is not None:
             self.open.reseat(entry[2])
 
@@ -211,7 +211,7 @@ class World:
 
     def _decide(self, book: Book, head: HeadView) -> None:
         book.outcome = "committed" if head.committed else "closed"
-        self.aborts += book.kind == "train" and not head.committed
+        self.evidence.aborts += book.kind == "train" and not head.committed
         if head.committed and head.closed is not None:
             book.step_after, book.lineage_after = head.closed["step_after"], head.closed["lineage_after"]
             neighbour = self._right_of(head.by, book)
