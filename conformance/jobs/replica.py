@@ -14,6 +14,7 @@ from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.plan import Base, Durations, Kind, Plan
 from ftruntime.train.checkpoints.restore import copy_of
 from ftruntime.train.job import Job
+from ftruntime.train.loop.interrupts import Interrupts
 from ftruntime.train.model.replica_collectives import gathered
 
 
@@ -33,6 +34,7 @@ class Replica:
         if not (isinstance(made, tuple) and len(made) == 2 and isinstance(made[0], Job)):
             raise Misuse("make() must return a new Job, and a function of a step that is its loop's body")
         self._job, self._body = made
+        self._job._interrupts = Interrupts(is_on=False)  # which its own loop would make
         self._trainee = self._job.trainee
         self._samples = self._job.config.samples_per_step
 

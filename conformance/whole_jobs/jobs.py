@@ -23,7 +23,7 @@ def _job(data: str, batch: str, habit: str, **more: Any) -> Recipe:
 
 
 def _brief(data: str, habit: str, **more: Any) -> Recipe:
-    return Recipe(data=data, habit=habit, steps=BRIEF_STEPS, **USUAL | ({"samples": FEWER} | more))
+    return Recipe(data=data, habit=habit, steps=BRIEF_STEPS, **{**USUAL, "samples": FEWER, **more})
 
 
 JOBS: Final = {
