@@ -50,11 +50,6 @@ class CrashTestJob:
                 "--allow would match everything: give a line of the report, or a part of a name"
             )
 
-    @property
-    def has_own_bucket(self) -> bool:
-        """Whether its launcher saves to an object store of the test's, so that uploads are not dropped."""
-        return self.renew_keys is not None
-
     def _check(self, command: Sequence[str]) -> None:
         options = launch_options(command)
         for name in SHARED_OPTIONS:

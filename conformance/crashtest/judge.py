@@ -156,7 +156,7 @@ class Judge:
         self.saves_optimizer = saves_optimizer(undisturbed.records)
         self._tolerance = tolerance
         self._exports = exports(undisturbed.records, undisturbed.folder)
-        self._exported = Exports(undisturbed, self.expected, self.tolerance(self._may_reorder()))
+        self.exported = Exports(undisturbed, self.expected, self.tolerance(self._may_reorder()))
         steps = self.expected.steps
         self._averages = moving_averages(steps)
         self._plain_restores = PlainRestores([] if self.expected.trainer else steps, self._averages)
@@ -178,17 +178,12 @@ class Judge:
         unsteady = self.leeway.unsteady | frozenset(noise.unrepeatable(self.expected.steps, steps))
         self.leeway = dataclasses.replace(self.leeway, unsteady=unsteady)
         self._exports &= exports(second.records, second.folder)
-        self._exported.learn_from(second, history)
+        self.exported.learn_from(second, history)
         if self._tolerance is None:
             comparison = self._comparison(self.expected.steps, UNDISTURBED)
             comparison.differences(steps)
             tolerances = noise.tolerances(comparison.measured, len(self.expected.steps))
             self.leeway = dataclasses.replace(self.leeway, noise=tolerances)
-
-    @property
-    def unjudged_exports(self) -> list[str]:
-        """The names of the weight files that the fault-free run exports, but that no case can compare."""
-        return self._exported.unjudged
 
     def tolerance(self, other_order: bool) -> float:
         """Return the relative tolerance. ``other_order`` says that the run may sum in a different order."""
@@ -247,7 +242,7 @@ class Judge:
         findings += _not_finite(run, history)
         findings += self._bad_end(run, history)
         comparable, why_no_more = _comparable_steps(run, history, self.expected.steps)
-        exported = [] if findings or why_no_more else list(self._exported.differences(run, history))
+        exported = [] if findings or why_no_more else list(self.exported.differences(run, history))
         findings += [Finding(Aspect.EXPORTS, None, problem) for problem in exported if problem]
         findings += [Finding(Aspect.OPERATOR, None, problem) for problem in told if problem]
         for finding in dict.fromkeys([*_races(run), *findings]):

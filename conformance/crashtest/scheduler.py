@@ -97,7 +97,7 @@ class Scheduler:
         self._saves_optimizer = saves_optimizer
         self._run = Run(folder, tuple(faults))
         self._scratch = setup.plan(folder, job.folder, folder / "tmp")._replace(
-            keeps_uploads=job.has_own_bucket
+            keeps_uploads=job.renew_keys is not None  # they go to an object store of the test's
         )
         self._work = self._scratch.work
         self._settings = ProbeSettings(
@@ -251,7 +251,8 @@ class Scheduler:
         server, hash_seed = self._servers.get(self._seed + len(self._run.submissions))
         program = submission.program_under_torchrun(self._job.command) or program_of(self._job.command)
         launcher = self._job.launcher if variables else None
-        if variables and launcher is None and self._is_first_baseline:
+        is_first = bool(variables) and self._is_first_baseline
+        if is_first and launcher is None:
             launcher = submission.run_as_shipped  # too slow for every case, since it imports torch anew
         request = Fork(
             main=partial(submission.supervise, command, launcher, self._scratch),
@@ -265,25 +266,26 @@ class Scheduler:
             if program
             else None,
         )
-        if variables and self._is_first_baseline:
+        if is_first:
             self._servers.warm_up(1, request)  # for the second baseline run
         with output.open("ab") as file:
-            return Started(server, request, file.fileno())
+            if not (self._launched and launcher is submission.run_as_shipped):
+                return Started(server, request, file.fileno())
+            # Its ranks need none of the server's imports, so both are made at the same time.
+            started = Started(server, request._replace(preload=(), prepare=None), file.fileno())
+        self._servers.warm_up(0, request)
+        return started
 
     def _command(self) -> list[str]:
-        command = self._scratch.relocated(self._job.command) + self._resume_arguments()
+        command = self._scratch.relocated(self._job.command)
+        if newest := self._newest_checkpoint():
+            command = command + resume_arguments(words(self._job.resume), *newest)
         if not self._launched:
             return command
         own = ["--folder", str(self._job_folder), *self._more_options]
         if self._is_first_baseline:  # a script that cannot start would only repeat its error
             own += ["--tries", "1"]
         return with_launch_options(command, ["--rest", "0.1"], own)
-
-    def _resume_arguments(self) -> list[str]:
-        """Return the ``--resume`` arguments, filled in for the newest complete checkpoint, or [] if none."""
-        if (newest := self._newest_checkpoint()) is None:
-            return []
-        return resume_arguments(words(self._job.resume), *newest)
 
     def _newest_checkpoint(self) -> tuple[Path, int] | None:
         """Return a file of the newest complete checkpoint, and its number of updates."""

@@ -220,11 +220,11 @@ class CrashTest:
         cut = f" (--steps {self.job.steps})" if first.submissions[-1].cut else ""
         repeat = "; running it again, to check that it is repeatable" if runs > 1 else ""
         self._say(f"it trains {len(steps)} steps{cut}{repeat}")
+        self._probes["last_step"] = 0 if cut else len(steps)
         again = [self._execute_undisturbed(self.job, seed=n, **self._probes) for n in range(1, runs)]
         self._undisturbed = [first, *again]
         self._learn_from_undisturbed()
         self.course = course_of(first, self.judge.expected, self.menu().shape)
-        self._probes["last_step"] = 0 if cut else len(steps)
         if findings := self.judge_run(self._undisturbed[-1]).findings:
             if own := _own_error(self._undisturbed[-1]):
                 raise NotTested(f"{_shown(self.job.command)} was {own}")
@@ -248,7 +248,7 @@ class CrashTest:
             self.judge.learn_from(run)
         leeway = self.judge.leeway
         self.report.unjudged = sorted(leeway.unsteady.union(*(update.unread for update in updates)))
-        self.report.unjudged_exports = self.judge.unjudged_exports
+        self.report.unjudged_exports = self.judge.exported.unjudged
         tolerance = max((by_step[-1] for (_, name), by_step in leeway.noise.items() if not name), default=0.0)
         if tolerance > self.judge.tolerance(False):
             note = f"the baseline runs round differently, so the tolerance rises to {tolerance:.2g}"

@@ -33,7 +33,7 @@ def prepare() -> None:
 
 def import_for_mock_gpus() -> None:
     """Import in a fork server what each rank would otherwise import: the mock, and FTAR with nixl."""
-    from emulator import gpu  # noqa: F401
+    from emulator.gpu import installation  # noqa: F401
 
     if _has_ftar():
         from emulator.dry_run.mock_ftar import import_transport

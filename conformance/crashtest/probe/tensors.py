@@ -138,11 +138,11 @@ def _exact(content: bytes, shown: str = "") -> Summary:
 def summarise(value: Tensor | float) -> Summary:
     """Summarise a number, a tensor, or this rank's shard of a DTensor."""
     tensor = value if isinstance(value, Tensor) else torch.tensor(value, dtype=torch.float64, device="cpu")
-    if _is_small_and_plain(tensor):
-        array = tensor.detach().numpy().ravel()
-        with np.errstate(all="ignore"):
-            return Summary(digest(array), (array @ _signs_of_elements(tuple(tensor.shape))).tobytes().hex())
     shard = _on_host(tensor)
+    if shard.dtype is torch.float32 and 0 < shard.numel() <= SMALL and not hasattr(tensor, "placements"):
+        array = shard.numpy().ravel()  # one matrix product, since call overhead dominates at this size
+        with np.errstate(all="ignore"):
+            return Summary(digest(array), (array @ _signs_of_elements(tuple(shard.shape))).tobytes().hex())
     sketch = np.zeros(SKETCH)
     if shard.numel():
         real = torch.view_as_real(shard).sum(-1) if shard.is_complex() else shard
@@ -155,13 +155,6 @@ def combined(summaries: list[Summary]) -> Summary:
     """Merge the summaries of several tensors into one that does not depend on their order."""
     sketch = np.sum([np.frombuffer(bytes.fromhex(each.sketch)) for each in summaries], axis=0)
     return Summary(sum(each.digest for each in summaries) % 2**63, sketch.tobytes().hex())
-
-
-def _is_small_and_plain(tensor: Tensor) -> bool:
-    """Return whether ``tensor`` is a small, dense float32 CPU tensor. Its random projections are then
-    computed in one matrix product, since call overhead dominates at that size."""
-    plain = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.is_cpu and not tensor.is_sparse
-    return plain and tensor.dtype is torch.float32 and 0 < tensor.numel() <= SMALL
 
 
 def _on_host(tensor: Tensor) -> Tensor:

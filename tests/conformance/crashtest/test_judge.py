@@ -459,7 +459,7 @@ def test_export_must_have_the_same_weights_unless_they_vary_anyway(tmp_path):
     assert Report(exercised=right.exercised).line(Aspect.EXPORTS) == "held (checked in 1 of 1 case)"
     judge.learn_from(plain_run(tmp_path, exported=3.0))
     assert judge.judge(wrong).findings == [] and not judge.judge(wrong).exercised[Aspect.EXPORTS]
-    assert Report(unjudged_exports=judge.unjudged_exports).line(Aspect.EXPORTS) == "not compared: final.pt"
+    assert Report(unjudged_exports=judge.exported.unjudged).line(Aspect.EXPORTS) == "not compared: final.pt"
 
 
 @pytest.mark.parametrize("moved", [False, True])
