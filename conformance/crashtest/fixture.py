@@ -71,12 +71,8 @@ class CrashTester:
             allow=(allow,) if isinstance(allow, str) else tuple(allow),
             folder=Path(folder).resolve(),
         )
-        if isinstance(faults, Schedule):
-            report = self._try_drawn(job, _read(faults.faults), check)
-        elif faults is not None and hypothesis.currently_in_test_context():
-            report = self._try_drawn(
-                job, faults if isinstance(faults, Scalable) else read_case(faults), check
-            )
+        if isinstance(faults, Schedule) or (faults is not None and hypothesis.currently_in_test_context()):
+            report = self._try_drawn(job, _read(faults), check)
         else:
             given = cases if faults is None else [read_case(faults)]
             with contextlib.closing(CrashTest(job, self.servers, self._say)) as test:
@@ -124,10 +120,11 @@ class CrashTester:
             self._end_search()
 
 
-def _read(faults: Sequence[Any]) -> Case:
+def _read(source: Any) -> Case:
+    faults = source.faults if isinstance(source, Schedule) else source
     if isinstance(faults, Scalable):
         return faults
-    return read_case(faults) if faults else ()
+    return () if isinstance(source, Schedule) and not faults else read_case(faults)
 
 
 def _symptom(report: Report) -> object:

@@ -82,8 +82,7 @@ class View:
     def after(self) -> View:
         """The state in which the update has left the replica."""
         view = View()
-        for position, update in self.updates.items():
-            view.updates |= {position: update.after} if update.after else {}
+        view.updates = {position: each.after for position, each in self.updates.items() if each.after}
         return view
 
     def tensors(self, part: str) -> dict[str, Whole]:

@@ -6,10 +6,10 @@ from itertools import accumulate, pairwise
 from statistics import median
 from typing import Final
 
-from .findings import Leeway, has_equal_bits
-from .history import Step, View
+from .findings import Leeway
+from .history import Step
 from .records import TORCH_GENERATOR
-from .restores import unequal_bits
+from .restores import unequal_bits, unequal_names
 
 MOST_NOISE: Final = 0.03  # two runs that begin to differ by more do not train the same
 MARGIN: Final = 10.0  # of the tolerance over the difference of the two runs
@@ -34,16 +34,10 @@ def unshared(steps: Sequence[Step]) -> Iterator[str]:
         for view in step.views.values():
             parts = ("objects", "buffers") if view.first.elastic else ("objects",)
             for part in parts if view.is_complete else ():
-                yield from _unequal(part, view, step.view)
+                yield from unequal_names(part, view, step.view)
     for before, step in pairwise(steps):
         if before.view.first.shares and before.view.after.updates:  # only a Trainer's has them
-            yield from _unequal("objects", step.view, before.view.after)
-
-
-def _unequal(part: str, mine: View, theirs: View) -> Iterator[str]:
-    own = mine.tensors(part)
-    wanted = theirs.tensors(part)
-    return (name for name in own | wanted if not has_equal_bits(own.get(name), wanted.get(name)))
+            yield from unequal_names("objects", step.view, before.view.after)
 
 
 def unrepeatable(first: Sequence[Step], second: Sequence[Step]) -> Iterator[str]:
@@ -54,7 +48,7 @@ def unrepeatable(first: Sequence[Step], second: Sequence[Step]) -> Iterator[str]
         for part in ("objects", "generators", "other"):
             own = one.tensors(part)
             wanted = other.tensors(part)
-            for name in _unequal(part, one, other):
+            for name in unequal_names(part, one, other):
                 is_tensor_of_state = part == "other" and name in own and not any(own[name].shown)
                 is_rounding = not rounds_alike and name in own and name in wanted
                 if is_rounding and own[name].distance(wanted[name]) <= MOST_NOISE * own[name].norm:

@@ -20,6 +20,11 @@ SKETCH_ERROR: Final = 1e-13  # relative; sketches are computed in float64
 RECOMPUTED: Final = 1e-5  # the relative error of weights that a script moves away and back, as SAM does
 
 
+def unequal_names(part: str, mine: View, theirs: View) -> list[str]:
+    own, wanted = mine.tensors(part), theirs.tensors(part)
+    return [name for name in wanted | own if not has_equal_bits(own.get(name), wanted.get(name))]
+
+
 def unequal_bits(part: str, mine: View, theirs: View, other: str, leeway: Leeway) -> list[Difference]:
     """Return the bitwise differences between two states in the category ``part``, such as weights. Messages
     refer to ``theirs`` as ``other``."""
@@ -29,7 +34,7 @@ def unequal_bits(part: str, mine: View, theirs: View, other: str, leeway: Leeway
         steady = {name: whole for name, whole in wanted.items() if not leeway.skips(name)}
         wrong = [name for name, _ in unmatched(steady, own, lambda _, *both: has_equal_bits(*both))]
     else:
-        wrong = [name for name in wanted | own if not has_equal_bits(own.get(name), wanted.get(name))]
+        wrong = unequal_names(part, mine, theirs)
     if part == "buffers" and mine.first.elastic:  # only a Trainer promises that replicas share their buffers
         wrong = [name for name in wrong if not leeway.skips(name)]
     subject = SUBJECTS.get(part, "")

@@ -164,14 +164,12 @@ class Checker:
 
     def _head(self, handlers: list[Callable[[Entry, HeadView], None]]) -> Callable[[Entry], None]:
         def route(entry: Entry) -> None:
-            typed(entry, self.entries)
-            self.world.now = entry[1]
             head = HeadView(entry, self.world)
             for handler in handlers:
                 handler(entry, head)
             self.world.adopt(head)
 
-        return route
+        return self._plain([route])
 
     def _plain(self, handlers: list[Callable[[Entry], None]]) -> Callable[[Entry], None]:
         def route(entry: Entry) -> None:
@@ -217,6 +215,16 @@ class Checker:
         for name in (SameProgram.name, WholeCheckpoints.name):
             if not found[name].checked:
                 del found[name]
+        world, config = self.world, self.world.config
+        evidence = replace(
+            world.evidence,
+            ranks=config.replicas * config.ranks_per_replica,
+            positions=config.ranks_per_replica,
+            commits=world.commits,
+            model_positions=world.audit.model_positions,
+            lacks_loaders=config.loaders is not None,
+            unjudged_rounds=world.lost.unjudged_rounds(),
+        )
         result = Result(
             found,
             expected=self.expected(),
@@ -226,22 +234,10 @@ class Checker:
             corruptions_seen=self._by_name[Gradient.name].corruptions_seen + self.world.corrupt.seen,
             truncated=truncated,
             caveats=self._by_name[ExactlyOnce.name].overlap.caveats() + self.world.lost.caveats(),
-            evidence=self._evidence(),
+            evidence=evidence,
         )
         result.failures = self._failures(result)
         return result
-
-    def _evidence(self) -> Evidence:
-        world, config = self.world, self.world.config
-        return replace(
-            world.evidence,
-            ranks=config.replicas * config.ranks_per_replica,
-            positions=config.ranks_per_replica,
-            commits=world.commits,
-            model_positions=world.audit.model_positions,
-            lacks_loaders=config.loaders is not None,
-            unjudged_rounds=world.lost.unjudged_rounds(),
-        )
 
     def expected(self) -> frozenset[str]:
         """Return the names of the invariants that this run should have exercised, judging by its log."""

@@ -77,7 +77,7 @@ class FileProbe:
         if is_checkpoint and not is_named:
             path = _absolute(getattr(f, "name", None))  # of a file that is open already
         if path is not None:
-            self._guarded(self._saving, path, is_named, is_checkpoint)
+            self._guarded(self._change, path, "write", True, truncates=is_named, has_optimizer=is_checkpoint)
         # A distributed checkpoint saves its tensors one by one into an open file.
         target = path or (None if isinstance(obj, torch.Tensor) else _absolute(getattr(f, "name", None)))
         if target and not is_checkpoint and (matrices := _matrices(obj)) != []:
@@ -93,7 +93,7 @@ class FileProbe:
         self, save: Callable[..., None], /, data: Any, filename: Any, **kwargs: Any
     ) -> None:
         path = Path(os.path.abspath(filename))
-        self._guarded(self._saving, path, truncates=False, has_optimizer=False)
+        self._guarded(self._change, path, "write", is_checkpoint=True)
         # A library may have imported ``save_file`` before any probe, and here the tensors are already raw.
         library = sys.modules["safetensors.torch"]
         matrices = None
@@ -113,9 +113,6 @@ class FileProbe:
         if matrices and all(map(_is_plain, matrices)):
             record.weights = combined(list(map(summarise, matrices)))
         self._recorder.write(record)
-
-    def _saving(self, path: Path, truncates: bool, has_optimizer: bool) -> None:
-        self._change(path, "write", is_checkpoint=True, truncates=truncates, has_optimizer=has_optimizer)
 
     def _saved(self) -> None:
         if not self._training.managed and (step := self._saves.moment()[1]) >= 0:
