@@ -144,6 +144,8 @@ def crew(
         port = settings.port or free_port()
         meeting = Meeting(LOOPBACK, port, 0, settings.workers, settings.worker_timeout, spawned=True)
         others = _others(settings, faults, meeting, log)
+        # The workers share the cores. They must inherit this, since numpy starts its threads as it is loaded.
+        os.environ["OMP_NUM_THREADS"] = "1"
     wire = None
     try:
         for process in others:
@@ -220,9 +222,6 @@ def part_path(log: Path, rank: int) -> Path:
 
 def _spawned(settings: RunSettings, schedule: Schedule | None, meeting: Meeting, log: Path) -> None:
     """The main function of a spawned worker. Errors go to a file, which worker 0 reports."""
-    import torch
-
-    torch.set_num_threads(1)  # the workers share the cores
     end_with_parent(QUIET, ORPHANED_S)
     try:
         work(settings, schedule, meeting, log)

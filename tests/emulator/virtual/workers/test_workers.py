@@ -233,6 +233,18 @@ def child(pid: int, word: str) -> psutil.Process:
 
 
 @pytest.mark.slow
+def test_a_spawned_worker_loads_its_libraries_with_one_thread(tmp_path):
+    env = {**ENV, "FTHSDP_MARK": str(time.monotonic_ns()), "OMP_NUM_THREADS": "4"}
+    with subprocess.Popen(endless(tmp_path / "run", 2), env=env, stderr=subprocess.DEVNULL) as first:
+        try:
+            assert child(first.pid, "spawn_main").environ()["OMP_NUM_THREADS"] == "1"
+            under_way(tmp_path / "run")
+        finally:
+            first.kill()
+    nobody_left(env)
+
+
+@pytest.mark.slow
 def test_killing_the_first_worker_leaves_no_process_behind(tmp_path):
     env = {**ENV, "FTHSDP_MARK": str(time.monotonic_ns())}
     with subprocess.Popen(endless(tmp_path / "run", 2), env=env, stderr=subprocess.DEVNULL) as first:
