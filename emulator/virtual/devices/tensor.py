@@ -48,6 +48,7 @@ class TensorDevice(FingerprintDevice):
         counts = torch.bincount(tokens, minlength=256).to(torch.float64)
         grads = []
         for bucket, params in enumerate(self._parts()[0].view(-1, ELEMENTS).unbind()):
+            # The byte frequencies are rotated, so that buckets learn different targets.
             wanted = counts.roll((self.position * 7 + bucket * 3) % 256)[:ELEMENTS]
             grads.append(params * float(len(tokens)) - wanted)
         if self.nan:

@@ -55,6 +55,7 @@ class Folds:
         self.window = WINDOW
         self.seats: list[tuple[Round, list[Position]]] = []
         self.seating = Seating(classes(self._links, self._fan_out), self._fan_out)
+        self._route = cache(self.seating.route)  # in the seating, it would be a cycle that keeps it alive
 
     def repeat(self, seats: list[tuple[Round, list[Position]]]) -> None:
         """Reuse an earlier run's choices of representative ranks, for a replay.
@@ -98,7 +99,7 @@ class Folds:
         """Deliver ``message`` to the representative of ``to``. The message is delivered only once, but is
         counted as sent to every position that the representative stands for."""
         replica, at = process.address
-        speaker, hearer, times = self.seating.route(at, to[1])
+        speaker, hearer, times = self._route(at, to[1])
         process.sent += times
         kernel, yes = self._job.kernel, type(message) is m.Vote and message.yes
         schedule = kernel.vote if yes else kernel.at  # in the order in which a run of all ranks has them
@@ -170,6 +171,7 @@ class Folds:
         colours = combined(ranks, self._links, alone, *([keys] if keys else []))
         preferred = self.seating.positions if keys else ()
         self.seating = Seating(classes(colours, self._fan_out), self._fan_out, preferred)
+        self._route = cache(self.seating.route)
         self.seats.append((round, touched))
         self._most = max(self._most, len(self.seating.positions))
         job.positions = self.seating.positions

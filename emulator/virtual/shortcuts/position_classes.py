@@ -7,7 +7,7 @@ positions of a class send and receive the same messages, so one is run and count
 """
 
 from collections.abc import Hashable, Iterable, Sequence
-from functools import cache, cached_property
+from functools import cached_property
 from typing import NamedTuple
 
 from ftruntime.protocol.ids import Position
@@ -90,7 +90,6 @@ class Seating:
         self.counts = dict.fromkeys(self.positions, 0)
         for position in self.stands_in:
             self.counts[position] += 1
-        self.route = cache(self._route)
 
     @cached_property
     def sizes(self) -> list[int]:
@@ -108,7 +107,7 @@ class Seating:
             first.setdefault(self.stands_in[child], child)
         return tuple(sorted(first.values()))
 
-    def _route(self, source: Position, target: Position) -> Route:
+    def route(self, source: Position, target: Position) -> Route:
         """Return the route of a message from the representative ``source`` to its parent or a child."""
         hearer = self.stands_in[target]
         if target == parent(source, self.fan_out):

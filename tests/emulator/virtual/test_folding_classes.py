@@ -1,6 +1,7 @@
 """Compares the classes of equivalent positions with a brute-force search on small trees."""
 
 import random
+import weakref
 from collections import Counter
 
 import pytest
@@ -87,3 +88,11 @@ def test_replicas_that_share_a_building_make_more_classes_of_positions() -> None
     near = link_colours(Topology(14, 20, NetworkConfig()), 2)
     far = link_colours(Topology(12, 20, NetworkConfig()), 2)
     assert len(set(near)) > len(set(far))
+
+
+def test_a_seating_is_freed_without_the_collector_which_a_run_hardly_calls():
+    seating = Seating([0, 1, 1], 2)
+    seating.route(0, 1)
+    kept = weakref.ref(seating)
+    del seating
+    assert kept() is None
