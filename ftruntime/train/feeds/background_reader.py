@@ -4,13 +4,9 @@ A thread would not do: loaders draw from the global random generators, which the
 would seeking between steps, because one call of ``load_state_dict`` may take minutes.
 """
 
-import fcntl
 import multiprocessing
-import os
 import pickle
 import signal
-import socket
-import stat
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,7 +14,7 @@ from dataclasses import replace
 from functools import partial
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -26,16 +22,9 @@ from ftruntime.observe import say
 
 from .damage import SampleError
 from .shard_reader import ShardReader
-from .workers import tied
+from .workers import OpenFile, open_files, tied, unshare
 
 RETRY_S = 60.0  # between two starts of a process that fails
-
-
-class _OpenFile(NamedTuple):
-    descriptor: int
-    status: os.stat_result
-    flags: int
-    offset: int
 
 
 class BackgroundReader:
@@ -48,7 +37,7 @@ class BackgroundReader:
     def _start(self) -> None:
         self._started_s = time.monotonic()
         context = multiprocessing.get_context("fork")
-        files = _open_files()  # before the fork, since this process moves their offsets after it
+        files = open_files()  # before the fork, since this process moves their offsets after it
         self._pipe, theirs = context.Pipe()
         self._process = context.Process(
             target=_serve, args=(self._make, theirs, tied(None), files), daemon=True
@@ -93,40 +82,6 @@ class BackgroundReader:
         return answer
 
 
-def _open_files() -> list[_OpenFile]:
-    found = []
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):  # another thread has closed it
-            status = os.fstat(descriptor)
-            offset = os.lseek(descriptor, 0, os.SEEK_CUR) if stat.S_ISREG(status.st_mode) else 0
-            found.append(_OpenFile(descriptor, status, fcntl.fcntl(descriptor, fcntl.F_GETFL), offset))
-    return found
-
-
-def _unshare(file: _OpenFile) -> None:
-    """Give a forked process its own offset in ``file``, or else it and its parent would read each other's
-    records (!). A socket or pipe cannot be opened again. It looks closed, so that a client reconnects."""
-    link = f"/proc/self/fd/{file.descriptor}"
-    if not (os.path.exists(link) and os.path.samestat(os.stat(link), file.status)):
-        return
-    if any(os.path.samestat(os.fstat(output), file.status) for output in (1, 2)):
-        return
-    mode = file.status.st_mode
-    if stat.S_ISREG(mode) and file.flags & os.O_ACCMODE != os.O_WRONLY:
-        own = os.open(link, file.flags & (os.O_ACCMODE | os.O_APPEND))
-        os.lseek(own, file.offset, os.SEEK_SET)
-    elif stat.S_ISSOCK(mode):
-        end, peer = socket.socketpair()
-        peer.close()
-        own = end.detach()
-    elif stat.S_ISFIFO(mode):
-        own = os.open(os.devnull, os.O_RDWR)
-    else:
-        return
-    os.dup2(own, file.descriptor, inheritable=False)
-    os.close(own)
-
-
 def _unpinned(make: Callable[[], Any]) -> Any:
     loader = make()
     if hasattr(loader, "pin_memory"):
@@ -135,14 +90,14 @@ def _unpinned(make: Callable[[], Any]) -> Any:
 
 
 def _serve(
-    make: Callable[[], ShardReader], pipe: Connection, tie: Callable[[int], None], files: list[_OpenFile]
+    make: Callable[[], ShardReader], pipe: Connection, tie: Callable[[int], None], files: list[OpenFile]
 ) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the rank trains on after Ctrl-C, until it has saved
     torch.set_num_threads(1)  # OpenMP's threads do not survive a fork
     multiprocessing.current_process().daemon = False  # or the loader could not start workers
     try:
         for file in files:
-            _unshare(file)
+            unshare(file)
         # The pipe to the rank's tracker is closed now, and spawned workers need one to free their semaphores.
         vars(vars(resource_tracker)["_resource_tracker"]).update(_fd=None, _pid=None)
         tie(0)

@@ -6,18 +6,28 @@ for new processes.
 """
 
 import contextlib
+import fcntl
 import multiprocessing
 import os
 import signal
+import socket
+import stat
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import psutil
 from torch.utils.data import DataLoader
 
 _RANK_POLL_SECONDS = 0.2
+
+
+class OpenFile(NamedTuple):
+    descriptor: int
+    status: os.stat_result
+    flags: int
+    offset: int
 
 
 def tie_workers(loader: object) -> None:
@@ -51,6 +61,10 @@ def tied(worker_init_fn: Callable[[int], None] | None) -> Callable[[int], None]:
 
 def _start_worker(rank_pid: int, worker_init_fn: Callable[[int], None] | None, worker: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    for file in open_files():  # a dataset may count on being pickled, which would open its files anew
+        if stat.S_ISREG(file.status.st_mode) and file.flags & os.O_ACCMODE == os.O_RDONLY:
+            with contextlib.suppress(OSError):  # it cannot be opened again
+                unshare(file)
     threading.Thread(target=_exit_with_rank, args=(rank_pid,), daemon=True).start()
     if worker_init_fn is not None:
         worker_init_fn(worker)
@@ -69,3 +83,37 @@ def _exit_with_rank(rank_pid: int) -> None:
             if received is not None and received.si_pid == rank_pid:
                 break
     os._exit(0)
+
+
+def open_files() -> list[OpenFile]:
+    found = []
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # another thread has closed it
+            status = os.fstat(descriptor)
+            offset = os.lseek(descriptor, 0, os.SEEK_CUR) if stat.S_ISREG(status.st_mode) else 0
+            found.append(OpenFile(descriptor, status, fcntl.fcntl(descriptor, fcntl.F_GETFL), offset))
+    return found
+
+
+def unshare(file: OpenFile) -> None:
+    """Give a forked process its own offset in ``file``, or else it and its parent would read each other's
+    records (!). A socket or pipe cannot be opened again. It looks closed, so that a client reconnects."""
+    link = f"/proc/self/fd/{file.descriptor}"
+    if not (os.path.exists(link) and os.path.samestat(os.stat(link), file.status)):
+        return
+    if any(os.path.samestat(os.fstat(output), file.status) for output in (1, 2)):
+        return
+    mode = file.status.st_mode
+    if stat.S_ISREG(mode) and file.flags & os.O_ACCMODE != os.O_WRONLY:
+        own = os.open(link, file.flags & (os.O_ACCMODE | os.O_APPEND))
+        os.lseek(own, file.offset, os.SEEK_SET)
+    elif stat.S_ISSOCK(mode):
+        end, peer = socket.socketpair()
+        peer.close()
+        own = end.detach()
+    elif stat.S_ISFIFO(mode):
+        own = os.open(os.devnull, os.O_RDWR)
+    else:
+        return
+    os.dup2(own, file.descriptor, inheritable=False)
+    os.close(own)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing
+from pathlib import Path
 
 import psutil
 import pytest
@@ -219,3 +220,31 @@ def test_an_epoch_that_writes_to_shared_memory_is_refused(by):
 
 def test_an_epoch_may_leave_shared_memory_alone():
     feed_of(DataLoader(Switched(), 2, num_workers=2)).confirm_changes(begins_job=True)
+
+
+class Records:
+    """Is right in a plain loop, where Python pickles it for each worker."""
+
+    def __init__(self, path):
+        self.__setstate__(path)
+
+    def __getstate__(self):
+        return self.file.name
+
+    def __setstate__(self, path):
+        self.file = Path(path).open("rb", buffering=0)  # noqa: SIM115
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        self.file.seek(index)
+        time.sleep(0.1)  # the other worker seeks
+        return int.from_bytes(self.file.read(1))
+
+
+def test_each_worker_has_its_own_offset_in_an_open_file(tmp_path):
+    (tmp_path / "rows").write_bytes(bytes(range(8)))
+    dataset = Records(tmp_path / "rows")
+    with dataset.file, closing(FedJob(lambda: DataLoader(dataset, 2, num_workers=2), 1)) as job:
+        assert job.run(2).values() == [*range(8)]
