@@ -42,7 +42,7 @@ def touched(fault: dict[str, Any]) -> frozenset[int]:
     The fields of ``fault`` are tried in this order, and the first that gives an answer decides:
     - ``kind``, if that kind of fault hits the store or nobody.
     - ``groups`` of a partition. The group with the store, or else the largest group, is unaffected.
-    - ``rank``, ``host``, ``rack`` or ``replica``.
+    - ``rank``, ``host``, ``rack``, ``replica``, or the ``replicas`` of a building or a link.
     """
     kind = str(fault.get("kind", ""))
     if kind in NOBODY:
@@ -51,7 +51,7 @@ def touched(fault: dict[str, Any]) -> frozenset[int]:
         return frozenset((STORE,))
     if fault.get("groups"):
         return _cut_off(fault["groups"])
-    targets = (fault.get(key) for key in ("rank", "host", "rack", "replica"))
+    targets = [*map(fault.get, ("rank", "host", "rack", "replica")), *(fault.get("replicas") or ())]
     replicas = (target[0] if isinstance(target, list) and target else target for target in targets)
     return frozenset(each for each in replicas if isinstance(each, int)) or frozenset((EVERYONE,))
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from faultinject.checker.faults import touched
 from faultinject.vocabulary import Crash, Partition
 
 from .whole_job import run
@@ -70,3 +71,10 @@ def test_the_shortcuts_give_the_same_trace_with_a_shared_link():
     job = SIX | {"ranks_per_replica": 4, "uplink_gbps": 1.0, "catch_up": "zeros", "steps": 8}
     faults = [Crash(replica=1, step=2, phase="backward")]
     assert run(faults, **job).trace_hash == run(faults, careful=True, **job).trace_hash
+
+
+@pytest.mark.parametrize(("target", "who"), [({"building": 1}, {1, 4}), ({"link": ((0, 0), (3, 0))}, {0, 3})])
+def test_the_checker_excuses_only_the_replicas_of_a_building_or_link(target, who):
+    ran = run([Partition(**target, step=3, phase="backward", duration=5.0)], **SIX)
+    assert ran.result.ok, ran.result.failures
+    assert [touched(entry[2]) for entry in ran.of("fault")] == [who]

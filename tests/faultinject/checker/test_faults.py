@@ -11,6 +11,7 @@ from faultinject.checker.faults import EVERYONE, STORE, Faults, touched
         ({"kind": "crash", "rank": [3, 12]}, {3}),
         ({"kind": "crash", "host": [3, 1]}, {3}),
         ({"kind": "pause", "replica": 4, "rank": None}, {4}),
+        ({"kind": "crash", "building": 1, "replicas": [1, 2]}, {1, 2}),
         ({"kind": "store_away", "duration": 3.0}, {STORE}),
         ({"kind": "partition", "groups": [[0, 1, 2], [3, "store"]]}, {0, 1, 2}),
         ({"kind": "partition", "groups": [[0], [1, 2]]}, {0}),
