@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 from msgspec.structs import replace
 
-from conformance.simulator.suite import SimulatorConformance
+from conformance.simulator import SimulatorConformance
 from emulator.simulator.client import Simulator
 from emulator.simulator.costs import restart_s
 from emulator.simulator.draw import kinds_for, numbered
