@@ -123,6 +123,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     left:      how the script has left the training loop early
     replaces:  the id of a job of the same experiment that no start takes any more
     array_task:  its index in a Slurm array
+    goes_on:     whether it is not the first job of its process, and has begun its loop
     """
 
     host: str = ""
@@ -145,6 +146,7 @@ class JobNote(msgspec.Struct, frozen=True, omit_defaults=True):
     replaces: str = ""
     stages: tuple[str, ...] = ()
     array_task: str = ""
+    goes_on: bool = False
 
     @property
     def stage(self) -> str:

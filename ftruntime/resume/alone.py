@@ -137,8 +137,8 @@ def _unfinished(start: Start, jobs: Jobs) -> Jobs:
             return not (is_reseeded and is_other_task(job))
         return _has_stopped_elsewhere(job, here) and (start.is_chain or not is_reseeded)
 
-    # A later Trainer that has died before its first save still leads to the finished ones before it.
-    found = [job for job in jobs if (job.saved or job.note.number) and job.id not in start.taken]
+    # A later Trainer that has died in its loop, unsaved, still leads to the finished ones before it.
+    found = [job for job in jobs if (job.saved or job.note.goes_on) and job.id not in start.taken]
     found = [job for job in found if ARGUMENTS in job.note.description.command and start.has_base_of(job)]
     found = [job for job in found if waits(job) and start.has_command_of(job)]
     return sorted(

@@ -103,6 +103,8 @@ class Alone:
     def begin_loop(self, process: RankProcess, at_exit: Callable[[], None]) -> None:
         process.pause_watchdogs(True)  # nobody waits for this replica, and a debugger may hold it
         process.drivers[0].after_notice = self._own.pass_notice_on
+        if self._own.begun.is_later:
+            self._own.note(goes_on=True)
         self._remains.note(process)
         _earlier_loops().append(self._remains)
 

@@ -83,6 +83,7 @@ class Begun(NamedTuple):
     records_step:  whether a restart may need a step to repeat (``admission/_repeated_step.py``)
     step:          one that this start must repeat
     needs_proof:   whether it is refused if that turns out to be impossible
+    is_later:      whether the process has made a job before
     """
 
     place: str = ""
@@ -94,6 +95,7 @@ class Begun(NamedTuple):
     records_step: bool = False
     step: RecordedStep | None = None
     needs_proof: bool = False
+    is_later: bool = False
 
 
 @dataclass
@@ -240,6 +242,7 @@ class Restarts:
             records_step=bool(job.place) and can_test and own.command[NAME] == "job",
             step=then.step if choice.action is Action.TEST else None,
             needs_proof=state is State.FINISHED or bool(choice.twins or choice.message),
+            is_later=self._note.number > 0,
         )
         return self._begun
 

@@ -112,6 +112,24 @@ def test_a_second_trial_with_the_name_of_the_first_is_warned(python, tmp_path):
     assert re.search("WARNING.*step-6-.*job=", warned.output), warned.output
 
 
+LATER = """
+train(0.0)
+Path("trial-0").unlink()
+model = torch.nn.Linear(1, 1)
+job = fthsdp.Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(torch.ones(8, 1)), save_every=2)
+"""
+
+
+@pytest.mark.parametrize(
+    ("rest", "began"), [("", "0"), ("for step in job.steps(until=6): sys.exit(1)", "6")], ids=["idle", "dies"]
+)
+def test_a_rerun_takes_a_finished_trial_only_if_a_later_one_was_interrupted(python, tmp_path, rest, began):
+    (tmp_path / "train.py").write_text(SWEEP.format(penalty="cfg", more="job=name") + LATER + rest)
+    python(tmp_path)
+    again = python(tmp_path)
+    assert again.printed("began") == [began], again.output
+
+
 LOOP = """
 import copy, torch, fthsdp
 from torch import nn

@@ -110,6 +110,7 @@ class Site:
                 raise ConfigError(restarts.refusal("its gradient differs", is_other=True))
             if begun.state is State.INTERRUPTED:
                 restarts.record()
+            restarts.note(goes_on=begun.is_later)
             if self._train(trial, begun.begin_with, begun.place, Run(JobConfig(), job_id=begun.job_id)):
                 restarts.record()
             if trial.fate in ("finishes", "breaks"):
