@@ -4,6 +4,7 @@
 """
 
 import ast
+import importlib.util
 import inspect
 import pkgutil
 import re
@@ -14,6 +15,7 @@ from pathlib import Path
 import click
 import pytest
 
+from fthsdp import ConfigError
 from fthsdp.cli import main
 from ftruntime.protocol.config import SETTINGS
 
@@ -27,7 +29,7 @@ FENCE = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.M | re.S)
 # The manual gives objects of these classes the same names on every page.
 OBJECTS = {"job": ("fthsdp.Trainer", "fthsdp.Job", "fthsdp.megatron.MegatronJob"), "step": ("fthsdp.Step",)}
 FILE_TYPES = ("json", "toml", "yaml")  # as in job.yaml
-SLURM_FLAGS = {"--gpus-per-node"}
+SLURM_FLAGS = {"--gpus-per-node", "--dependency"}
 
 pytestmark = pytest.mark.slow
 
@@ -38,6 +40,8 @@ def resolved(path):
         return pkgutil.resolve_name(path)
     except ImportError, AttributeError:
         return None
+    except ConfigError:  # the module of an adapter whose framework has an environment of its own
+        return importlib.util.find_spec(path)
 
 
 @cache
