@@ -104,19 +104,10 @@ def _test(options: dict[str, Any]) -> int:
     only, without = ([kind for kind in options[name].split(",") if kind] for name in ("only", "without"))
     check_kinds([*only, *without])
     cases = [read_case(case) for case in options["faults"]] or options["cases"]
-    job = CrashTestJob(
-        command=options["command"],
-        resume=options["resume"],
-        reference=words(options["reference"]),
-        steps=options["steps"],
-        tolerance=options["tolerance"],
-        patience_s=options["patience"],
-        mock_gpu=options["mock_gpu"],
-        allow=options["allow"],
-    )
-    _write_files(
-        options, Report(), "the test has not ended"
-    )  # a bad path fails now, and no old verdict stays
+    same = {name: options[name] for name in ("command", "resume", "steps", "tolerance", "mock_gpu", "allow")}
+    job = CrashTestJob(reference=words(options["reference"]), patience_s=options["patience"], **same)
+    # A bad path fails now, and no old verdict stays.
+    _write_files(options, Report(), "the test has not ended")
     with (
         contextlib.closing(Servers()) as servers,
         contextlib.closing(CrashTest(job, servers, lambda line: click.echo(line, err=True))) as test,

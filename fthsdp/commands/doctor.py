@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 from multiprocessing.connection import wait
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Any, Final
 
 import click
 import msgspec
@@ -54,42 +54,27 @@ Examples:
 """
 
 
-@click.command(epilog=EXAMPLES)
+@click.command(epilog=EXAMPLES, context_settings={"show_default": True})
 @click.argument("meeting", metavar="[HOST:PORT]", required=False)
 @click.option("--listen", is_flag=True, help="This is the first of two hosts, and HOST is its name.")
 @click.option("--interface", default="", help="Interface, network or address, as for fthsdp launch.")
-@click.option(
-    "--gpu", default=0, show_default=True, type=click.IntRange(0), help="The GPU for the all-reduce."
-)
+@click.option("--gpu", default=0, type=click.IntRange(0), help="The GPU for the all-reduce.")
 @click.option("--checkpoints", default="", help="Test this folder or URL as checkpoint storage.")
-@click.option(
-    "--mib", default=256, show_default=True, type=click.IntRange(1, 16384), help="MiB per all-reduce."
-)
+@click.option("--mib", default=256, type=click.IntRange(1, 16384), help="MiB per all-reduce.")
 @click.option(
     "--seconds",
     default=10,
-    show_default=True,
     type=click.IntRange(0, 86400),
     help="How long the all-reduce is checked under load.",
 )
 @click.option(
     "--out",
     default="doctor.json",
-    show_default=True,
     type=click.Path(path_type=Path),
     callback=to_write,
     help="The file for the findings.",
 )
-def doctor(
-    meeting: str | None,
-    listen: bool,
-    interface: str,
-    gpu: int,
-    checkpoints: str,
-    mib: int,
-    seconds: int,
-    out: Path,
-) -> None:
+def doctor(meeting: str | None, listen: bool, mib: int, out: Path, **options: Any) -> None:
     """Check one or two hosts before a job, and write the findings to one file.
 
     It checks versions, each GPU, limits, the network and the storage. Two processes then all-reduce with
@@ -100,21 +85,19 @@ def doctor(
     """
     try:
         require_torch("the doctor")
-        endpoint, token = _meeting_point(meeting, listen, interface)
-        if checkpoints:
-            location(checkpoints)
+        endpoint, token = _meeting_point(meeting, listen, options["interface"])
+        if options["checkpoints"]:
+            location(options["checkpoints"])
     except ConfigError as error:
         raise UserError(str(error)) from None
+    remote = meeting is not None
     request = Request(
-        index=int(meeting is not None and not listen),
+        index=int(remote and not listen),
         host=endpoint.host,
         port=endpoint.port,
-        remote=meeting is not None,
-        interface=interface,
-        gpu=gpu,
+        remote=remote,
         size_bytes=mib << 20,
-        seconds=seconds,
-        checkpoints=checkpoints,
+        **options,
     )
     sys.exit(_examine(request, token, out))
 

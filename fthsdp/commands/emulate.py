@@ -185,21 +185,31 @@ def run_and_report(
             too_few(error)
             or f"cannot write to {folder.path}: {error.strerror or error}; choose another --run-dir"
         ) from None
-    return report(outcome, settings, folder.path, as_json)
+    _report(outcome, settings, folder.path, as_json)
+    return INTERRUPTED if outcome.interrupted else WRONG if outcome.failures or outcome.error else OK
 
 
-def report(outcome: Any, settings: RunSettings, path: Path, as_json: bool) -> int:
-    """Print the result to standard output and problems to standard error. Returns the exit status."""
+def _report(outcome: Any, settings: RunSettings, path: Path, as_json: bool) -> None:
+    """Print the result to standard output and problems to standard error."""
+    from faultinject.verdict_tables import untested
+
+    found = outcome.summary
     if as_json:
-        click.echo(json.dumps({**outcome.summary, "run_dir": str(path)}))
+        click.echo(json.dumps({**found, "run_dir": str(path)}))
     else:
-        _show(outcome, settings, path)
-    _complain(outcome, settings, path)
+        from rich.console import Console
+
+        from emulator.virtual.results.summary import show
+
+        sys.stderr.flush()
+        click.echo(f"{_verdict(outcome, settings)}\n")
+        show(found, outcome.expected, Console(file=sys.stdout, highlight=False))
+        click.echo(f"run directory: {path}")
+    for line in _complaints(outcome, settings, path):
+        click.echo(line, err=True)
     if not as_json:
-        click.echo(_not_tested(outcome))
-    if outcome.interrupted:
-        return INTERRUPTED
-    return WRONG if outcome.failures or outcome.error else OK
+        subjects = untested(found["invariants"], outcome.expected, found.get("guarantees")).values()
+        click.echo(f"Not tested: {'; '.join(['your script, GPUs and a real network', *subjects])}")
 
 
 def _verdict(outcome: Any, settings: RunSettings) -> str:
@@ -214,40 +224,16 @@ def _verdict(outcome: Any, settings: RunSettings) -> str:
     return f"PASSED: no guarantee was violated{'' if found['complete'] else early}"
 
 
-def _not_tested(outcome: Any) -> str:
-    from faultinject.verdict_tables import untested
-
-    found = outcome.summary
-    subjects = untested(found["invariants"], outcome.expected, found.get("guarantees")).values()
-    return f"Not tested: {'; '.join(['your script, GPUs and a real network', *subjects])}"
-
-
-def _show(outcome: Any, settings: RunSettings, path: Path) -> None:
-    from rich.console import Console
-
-    from emulator.virtual.results.summary import show
-
-    sys.stderr.flush()
-    click.echo(f"{_verdict(outcome, settings)}\n")
-    show(outcome.summary, outcome.expected, Console(file=sys.stdout, highlight=False))
-    click.echo(f"run directory: {path}")
-
-
-def _complain(outcome: Any, settings: RunSettings, path: Path) -> None:
-    found = outcome.summary
+def _complaints(outcome: Any, settings: RunSettings, path: Path) -> Iterator[str]:
     if outcome.interrupted:
-        click.echo(f"interrupted at step {found['step_reached']}: partial results are in {path}", err=True)
+        yield f"interrupted at step {outcome.summary['step_reached']}: partial results are in {path}"
     elif outcome.error:
-        click.echo(
-            f"the emulation failed: {one_line(outcome.error)} (traceback: {path / 'error.txt'})", err=True
-        )
+        yield f"the emulation failed: {one_line(outcome.error)} (traceback: {path / 'error.txt'})"
     else:
-        for line in _hints(found, settings):
-            click.echo(line, err=True)
+        yield from _hints(outcome.summary, settings)
     for line in outcome.failures:
-        click.echo(line, err=True)
-        for event in outcome.offending.get(line.split(":")[0], []):
-            click.echo(f"  {event}", err=True)
+        yield line
+        yield from (f"  {event}" for event in outcome.offending.get(line.split(":")[0], []))
 
 
 def _hints(found: dict[str, Any], settings: RunSettings) -> Iterator[str]:
@@ -258,10 +244,9 @@ def _hints(found: dict[str, Any], settings: RunSettings) -> Iterator[str]:
         line = f"stopped at {at} after {virtual:,.0f} virtual seconds"
         if found["given_up"]:
             line += f"; the job cannot go on: {found['given_up']}"
-        stopped = virtual >= 0.999 * settings.stop_seconds
-        yield line + (
-            f"; raise --max-virtual-hours (now {settings.stop_seconds / 3600:g})" if stopped else ""
-        )
+        if virtual >= 0.999 * settings.stop_seconds:
+            line += f"; raise --max-virtual-hours (now {settings.stop_seconds / 3600:g})"
+        yield line
     if settings.faults == "table" and not found["faults_injected"]:
         minutes = settings.mtbf_seconds() / 60
         mtbf = f"{minutes / 1440:,.0f} days" if minutes >= 3 * 1440 else f"{minutes:,.0f} minutes"

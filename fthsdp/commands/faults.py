@@ -129,16 +129,7 @@ def _reached(campaign: Path) -> dict[str, int] | None:
     callback=to_write,
     help="File to write.  [default: standard output]",
 )
-def draw_schedule(
-    replicas: int,
-    ranks_per_replica: int,
-    buildings: int,
-    hours: float,
-    seed: int,
-    mtbf_minutes: float | None,
-    out: Path | None,
-    **patterns: Any,
-) -> int:
+def draw_schedule(hours: float, seed: int, mtbf_minutes: float | None, out: Path | None, **more: Any) -> int:
     """Generate a random schedule of faults: the published causes, at exponential or Weibull times.
 
     Give the file to "fthsdp emulate --faults", with the same shape of job. With --per-component,
@@ -151,9 +142,9 @@ def draw_schedule(
       fthsdp faults draw --ranks-per-replica 8192 --per-component --hours 6 --out large.json
     """
     try:
-        shape = JobShape(replicas=replicas, ranks_per_replica=ranks_per_replica, buildings=buildings)
+        shape = JobShape(**{name: more.pop(name) for name in ("replicas", "ranks_per_replica", "buildings")})
         mtbf = None if mtbf_minutes is None else 60.0 * mtbf_minutes
-        how = Patterns(**patterns)
+        how = Patterns(**more)
         drawn = draw(shape, horizon_seconds=3600.0 * hours, seed=seed, mtbf_seconds=mtbf, patterns=how)
         if out is None:
             click.echo(dumps(drawn), nl=False)

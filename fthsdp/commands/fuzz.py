@@ -33,17 +33,13 @@ UNFINISHED = b"{}\n"  # marks the folder as a campaign's until the report is wri
 OUT_HELP = "Folder for the report and the failures; one that is there must be empty or a campaign's."
 
 
-@click.command()
+@click.command(context_settings={"show_default": True})
 @click.option("--minutes", type=float, help=f"Wall time of the search.  [default: {MINUTES:g}]")
 @click.option("--schedules", type=int, help="How many to run, at most; alone: however long it takes.")
-@click.option("--jobs", type=int, default=1, show_default=True, help="Processes that run them.")
-@click.option(
-    "--engine", type=click.Choice(ENGINES), default=LOCAL, show_default=True, help="Where they run."
-)
-@click.option("--seed", type=int, default=0, show_default=True, help="The same seed gives the same cases.")
-@click.option(
-    "--out", type=click.Path(path_type=Path), default=Path("fuzz"), show_default=True, help=OUT_HELP
-)
+@click.option("--jobs", type=int, default=1, help="Processes that run them.")
+@click.option("--engine", type=click.Choice(ENGINES), default=LOCAL, help="Where they run.")
+@click.option("--seed", type=int, default=0, help="The same seed gives the same cases.")
+@click.option("--out", type=click.Path(path_type=Path), default=Path("fuzz"), help=OUT_HELP)
 @click.option(
     "--replay",
     "again",
@@ -53,18 +49,7 @@ OUT_HELP = "Folder for the report and the failures; one that is there must be em
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
 @click.option("--simulator", is_flag=True, help="Run the whole runtime, under a virtual operating system.")
-def fuzz(
-    minutes: float | None,
-    schedules: int | None,
-    jobs: int,
-    engine: str,
-    seed: int,
-    out: Path,
-    again: Path | None,
-    as_json: bool,
-    quiet: bool,
-    simulator: bool = False,
-) -> int:
+def fuzz(again: Path | None, minutes: float | None, out: Path, simulator: bool, **options: Any) -> int:
     """Run random schedules of faults over the real protocol, and check every run against the invariants.
 
     Each case is a small job and a few faults that it is promised to survive. When they are over the job must
@@ -90,14 +75,14 @@ def fuzz(
     """
     if again is not None:
         return replay(again)
-    _check(minutes, schedules, jobs, seed)
-    seconds = None if schedules is not None and minutes is None else 60.0 * (minutes or MINUTES)
+    _check(minutes, options["schedules"], options["jobs"], options["seed"])
+    seconds = None if options["schedules"] is not None and minutes is None else 60.0 * (minutes or MINUTES)
     try:
         if simulator:
             require_torch("--simulator")
         _prepare(out)
         run = run_campaign if simulator else _run
-        return run(out, seed, jobs, engine, schedules, seconds, as_json, quiet)
+        return run(out, seconds=seconds, **options)
     except OSError as error:
         raise UserError(f"cannot write to {out}: {error.strerror or error}; choose another --out") from None
     except (ConfigError, PoolError, SimulatorError) as error:
@@ -161,7 +146,23 @@ def _run(
         commands, stopped = _keep(out, seed, tally, display)
     interrupted = interrupted or stopped
     found = write_report(out, {"seed": seed, **tally.as_json()}, wall, interrupted)
-    _tell(tally, found, wall, commands, out, as_json)
+    if as_json:
+        click.echo(json.dumps({**found, "out": str(out)}))
+    else:
+        from rich.console import Console
+
+        sys.stderr.flush()
+        show(tally, wall, Console(file=sys.stdout, highlight=False))
+        click.echo(f"report: {out / REPORT}")
+    if interrupted:
+        click.echo(f"interrupted after {tally.schedules:,} schedules", err=True)
+    missing = {"fault points not reached": tally.not_reached, "kinds not drawn": tally.not_drawn}
+    for what, names in missing.items():
+        if names:
+            click.echo(f"{what} in {tally.schedules:,} schedules: {', '.join(names)}", err=True)
+    for failure in tally.failures:
+        click.echo(f"case {failure.number}: {', '.join(failure.labels)}", err=True)
+        click.echo(f"  {commands[failure.number]}", err=True)
     wrong = tally.failures or tally.not_reached or tally.not_drawn
     return INTERRUPTED if interrupted else WRONG if wrong else OK
 
@@ -187,26 +188,3 @@ def _keep(out: Path, seed: int, tally: Tally, display: Display) -> tuple[dict[in
             interrupted = True
             commands[failure.number] = write_failure(folder, seed, case, case)
     return commands, interrupted
-
-
-def _tell(
-    tally: Tally, found: dict[str, Any], wall: float, commands: dict[int, str], out: Path, as_json: bool
-) -> None:
-    """Print the campaign's report on standard output, and its failures on standard error."""
-    if as_json:
-        click.echo(json.dumps({**found, "out": str(out)}))
-    else:
-        from rich.console import Console
-
-        sys.stderr.flush()
-        show(tally, wall, Console(file=sys.stdout, highlight=False))
-        click.echo(f"report: {out / REPORT}")
-    if found["interrupted"]:
-        click.echo(f"interrupted after {tally.schedules:,} schedules", err=True)
-    missing = {"fault points not reached": tally.not_reached, "kinds not drawn": tally.not_drawn}
-    for what, names in missing.items():
-        if names:
-            click.echo(f"{what} in {tally.schedules:,} schedules: {', '.join(names)}", err=True)
-    for failure in tally.failures:
-        click.echo(f"case {failure.number}: {', '.join(failure.labels)}", err=True)
-        click.echo(f"  {commands[failure.number]}", err=True)

@@ -6,7 +6,6 @@ import tempfile
 from collections.abc import Iterator
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
@@ -22,7 +21,7 @@ from ftruntime.log.eventlog import EventLog
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
 
-Sums = dict[str, list[Any]]  # replica or "job" -> [entries, sum of their hashes in hex]
+Sums = dict[str, tuple[int, str]]  # replica or "job" -> entries, and the sum of their hashes in hex
 
 
 class Folded(msgspec.Struct):
@@ -36,7 +35,7 @@ class Recorded(msgspec.Struct):
     """Holds the fields of an emulated run's summary file that are needed to replay the run."""
 
     trace_hash: str
-    trace_sums: dict[str, tuple[int, str]]
+    trace_sums: Sums
     interrupted: bool = False
     error: str = ""
     version: str = ""
@@ -103,13 +102,16 @@ def _again(folder: RunDir, quiet: bool) -> Compared | None:
             ending = drive(emulation, log, display)
         if ending.interrupted:
             return None
-        sums = {track(r): [n, f"{total:016x}"] for r, (n, total) in log.sums().items()}
+        sums = {track(r): (n, f"{total:016x}") for r, (n, total) in log.sums().items()}
         found = Compared(log.trace_hash == recorded.trace_hash, recorded.trace_hash, log.trace_hash)
         if error := ending.error:
             found.difference.append(f"the replay failed: {one_line(error.strip().splitlines()[-1])}")
         if not found.same:
-            found.differing = _differing(recorded, sums)
-            found.difference += _explain(found.differing, recorded, sums, folder.path / EVENTS, path)
+            # The name "job" comes last, and stands for the entries of the job as a whole.
+            names = sorted({*recorded.trace_sums, *sums}, key=lambda n: (n == "job", len(n), n))
+            found.differing = [name for name in names if recorded.trace_sums.get(name) != sums.get(name)]
+            found.difference += _chains(found.differing, recorded.trace_sums, sums)
+            found.difference += _first_event(folder.path / EVENTS, path)
         return found
 
 
@@ -132,22 +134,13 @@ def _recorded(folder: RunDir) -> Recorded:
     return recorded
 
 
-def _differing(recorded: Recorded, sums: Sums) -> list[str]:
-    """Return the replicas whose log checksums differ from the recorded ones, in order. The name "job" comes
-    last, and stands for the entries of the job as a whole."""
-    names = sorted({*recorded.trace_sums, *sums}, key=lambda n: (n == "job", len(n), n))
-    return [n for n in names if list(recorded.trace_sums.get(n, ())) != sums.get(n, [])]
-
-
-def _explain(differing: list[str], recorded: Recorded, sums: Sums, old: Path, new: Path) -> Iterator[str]:
-    if differing:
-        first = differing[0]
-        counts = [str(side[first][0]) if first in side else "no" for side in (recorded.trace_sums, sums)]
+def _chains(differing: list[str], recorded: Sums, replayed: Sums) -> Iterator[str]:
+    for first in differing[:1]:
+        counts = [str(side[first][0]) if first in side else "no" for side in (recorded, replayed)]
         what = "the job's own chain" if first == "job" else f"the chain of replica {first}"
         yield f"{what} differs first: {counts[0]} entries recorded, {counts[1]} replayed"
-        if len(differing) > 1:
-            yield f"others that differ: {', '.join(differing[1:])}"
-    yield from _first_event(old, new)
+    if len(differing) > 1:
+        yield f"others that differ: {', '.join(differing[1:])}"
 
 
 def _first_event(old: Path, new: Path) -> Iterator[str]:

@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -59,25 +59,13 @@ TO_LEADERS: Final = ("leave", "rebuild", "grow")
 @click.argument("where", metavar="STORE|RUN")
 @click.argument("word", type=click.Choice(list(WORDS)), metavar="COMMAND")
 @click.argument("steps", type=click.IntRange(0, 2**62), nargs=-1, metavar="[STEP]...")
-@click.option(
-    "--replica", "replicas", type=click.IntRange(0), multiple=True, help="The command's replica. Repeatable."
-)
-@click.option("--host", "hosts", multiple=True, help="The command's host. Repeatable.")
+@click.option("--replica", type=click.IntRange(0), multiple=True, help="The command's replica. Repeatable.")
+@click.option("--host", multiple=True, help="The command's host. Repeatable.")
 @click.option("--keep", is_flag=True, help="With save: make it a milestone, which is never deleted.")
 @click.option("--no-wait", is_flag=True, help="With save: return before the checkpoint is written.")
 @click.option("--no-verify", is_flag=True, help="With go-back: do not read the checkpoint first.")
 @click.option("--job", default="job", show_default=True, help="Name of the job; a run's folder knows it.")
-def tell(
-    where: str,
-    word: str,
-    steps: tuple[int, ...],
-    replicas: tuple[int, ...],
-    hosts: tuple[str, ...],
-    keep: bool,
-    no_wait: bool,
-    no_verify: bool,
-    job: str,
-) -> None:
+def tell(where: str, word: str, steps: tuple[int, ...], job: str, **options: Any) -> None:
     """Send a command to a training job.
 
     \b
@@ -98,14 +86,8 @@ def tell(
 
     Exit status: 0 the command was accepted; 1 it did not arrive, or has failed; 2 bad input.
     """
-    given = {
-        "--replica": replicas,
-        "--host": hosts,
-        "--keep": keep,
-        "--no-wait": no_wait,
-        "--no-verify": no_verify,
-    }
-    _check(word, steps, [option for option, value in given.items() if value])
+    _check(word, steps, [f"--{name.replace('_', '-')}" for name, value in options.items() if value])
+    replicas, hosts = options["replica"], options["host"]
     try:
         if hosts:
             sys.exit(_tell_hosts(Path(where), word, hosts))
@@ -115,10 +97,10 @@ def tell(
         operator = Operator(at, Path(where) if Path(where).is_dir() else None, os.environ)
         orders: dict[str, Callable[[], None]] = {
             "revive": lambda: operator.revive(replicas),
-            "save": lambda: operator.save(keep, wait=not no_wait),
+            "save": lambda: operator.save(options["keep"], wait=not options["no_wait"]),
             "stop": lambda: operator.stop(*steps),
             "continue": operator.proceed,
-            "go-back": lambda: operator.go_back(steps[0], verify=not no_verify),
+            "go-back": lambda: operator.go_back(steps[0], verify=not options["no_verify"]),
             "forget": lambda: operator.forget(steps[0]),
             "skip": lambda: operator.skip(steps[0], steps[-1]),
         }
