@@ -76,16 +76,13 @@ class Journal:
 
 def _compressed(data: bytes) -> bytes:
     if (size := len(data)) <= STORED_BYTES:
-        return b"".join((ZLIB_STORED, struct.pack("<HH", size, size ^ 0xFFFF), data, _adler32(data)))
+        checksum = zlib.adler32(data).to_bytes(4, "big")
+        return b"".join((ZLIB_STORED, struct.pack("<HH", size, size ^ 0xFFFF), data, checksum))
     if len(data) > 1 << SHORT_WINDOW_BITS:
         return zlib.compress(data, 1)
     # By default zlib clears 128 KiB of tables for each entry, which pushes the rank's data out of the cache.
     compressor = zlib.compressobj(1, wbits=SHORT_WINDOW_BITS, memLevel=2)
     return compressor.compress(data) + compressor.flush()
-
-
-def _adler32(data: bytes) -> bytes:
-    return zlib.adler32(data).to_bytes(4, "big")
 
 
 def delete_journal(path: Path) -> None:

@@ -2,6 +2,7 @@
 (docs/train.md)."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -10,6 +11,7 @@ from ftruntime.driver.compute_memory import ComputeMemory, wait_for
 from ftruntime.driver.worker import Work
 
 
+@dataclass(eq=False, repr=False)
 class Duplication:
     """Compares the gradients of a step that is computed twice, to detect transient errors. The training
     thread passes each bucket of the first computation to ``first``, and of the second to ``second``.
@@ -18,15 +20,11 @@ class Duplication:
     differs:  is called with the first bucket that differs; ``ready`` is not called after that
     """
 
-    def __init__(
-        self,
-        memory: ComputeMemory,
-        ready: Callable[[Work, int, Any], object],
-        differs: Callable[[int], object],
-    ) -> None:
-        self._memory = memory
-        self._ready = ready
-        self._differs = differs
+    _memory: ComputeMemory
+    _ready: Callable[[Work, int, Any], object]
+    _differs: Callable[[int], object]
+
+    def __post_init__(self) -> None:
         self._expected: dict[int, tuple[Any, Any]] = {}  # block and event
 
     def first(self, work: Work, bucket: int, event: Any) -> None:

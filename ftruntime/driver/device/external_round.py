@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from concurrent.futures import Future, wait
+from dataclasses import dataclass
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory
@@ -16,6 +17,7 @@ from .gradient_blocks import BucketViews, by_number, in_order, weighted
 from .sum_blocks import SumBlocks
 
 
+@dataclass(eq=False, repr=False)
 class ExternalRound:
     """Holds ``sums``, the buffers for the result of one round's all-reduce of ``grads``.
 
@@ -34,71 +36,61 @@ class ExternalRound:
 
     learned = False
 
-    def __init__(
-        self,
-        memory: ComputeMemory,
-        geometry: Geometry,
-        grads: Sequence[Any],
-        *,
-        scales: Mapping[int, Any] | None,
-        held_in: Future[list[Bytes]] | None,
-        reader: Future[Any] | None,
-        in_place: bool = False,
-        narrow: Container[int] = (),
-        order: Sequence[int] = (),
-        blocks: SumBlocks | None = None,
-    ) -> None:
-        self._memory = memory
-        self._sizes = geometry.buckets
-        self._table = layout(geometry, 0)
-        self._scales = scales
-        self._held_in = held_in
-        self._reader = reader
-        self._in_place = in_place
-        self._narrow = narrow
-        self._order = order or range(len(self._sizes))
-        self.grads = grads
-        self._blocks = blocks
-        self.sums: Sequence[Any] = [] if blocks is None else self._views(blocks.exact)
+    memory: ComputeMemory
+    geometry: Geometry
+    grads: Sequence[Any]
+    scales: Mapping[int, Any] | None
+    held_in: Future[list[Bytes]] | None
+    reader: Future[Any] | None
+    in_place: bool = False
+    narrow: Container[int] = ()
+    order: Sequence[int] = ()
+    blocks: SumBlocks | None = None
+
+    def __post_init__(self) -> None:
+        self._sizes = self.geometry.buckets
+        self._table = layout(self.geometry, 0)
+        self.order = self.order or range(len(self._sizes))
+        self.sums: Sequence[Any] = [] if self.blocks is None else self._views(self.blocks.exact)
 
     def _views(self, view: Callable[[int], Any]) -> Sequence[Any]:
-        return in_order(BucketViews(len(self._sizes), view), self._order)
+        return in_order(BucketViews(len(self._sizes), view), self.order)
 
     def allocate(self, wanted: Summing, offered: Sequence[Any] | None) -> Summing:
         """Return the all-reduce request ``wanted`` with memory for its sums: ``blocks``, or the buffers that
         the back end has ``offered``, or else new ones."""
-        if self._in_place:
+        if self.in_place:
             return wanted._replace(sums=self.grads)
-        memory = self._memory
-        if self._reader is not None:
-            wait([self._reader])
-            if not memory.on_cpu and self._blocks is None:
-                wanted = wanted._replace(begins=self._reader.result())
-        if self._blocks is None:
+        memory = self.memory
+        if self.reader is not None:
+            wait([self.reader])
+            if not memory.on_cpu and self.blocks is None:
+                wanted = wanted._replace(begins=self.reader.result())
+        if self.blocks is None:
             tensors = offered or [memory.tensor(memory.take(whole_units(size))) for size in self._sizes]
             blocks = [tensor.numpy() if memory.on_cpu else tensor for tensor in tensors]
             self.sums = [block[:size] for block, size in zip(blocks, self._sizes, strict=True)]
         else:
-            tensors = self._views(self._blocks.padded)
+            tensors = self._views(self.blocks.padded)
             if wanted.grads is None:  # no pass reserves them
                 await_driver()
-                wanted = wanted._replace(begins=self._blocks.reserve_all())
+                wanted = wanted._replace(begins=self.blocks.reserve_all())
         if wanted.grads is None:
             return wanted._replace(sums=tensors)
-        grads = weighted(wanted.grads, self._scales, by_number(tensors, self._order), self._narrow)
-        return wanted._replace(grads=in_order(grads, self._order), sums=tensors)
+        grads = weighted(wanted.grads, self.scales, by_number(tensors, self.order), self.narrow)
+        return wanted._replace(grads=in_order(grads, self.order), sums=tensors)
 
     def complete(self) -> None:
         """Move the all-reduce result to host memory, if this is a catcher on a GPU. Raises MemoryError."""
-        if self._in_place:
+        if self.in_place:
             self.sums = self.sums or list(self.grads)  # no sooner, because looking a bucket up allocates it
             return
-        self.sums, self._blocks = list(self.sums), None  # the norm and the update must get the same objects
-        if self._held_in is not None:
-            summed = self._memory.mark()
-            held = list(in_order(self._held_in.result(), self._order))
+        self.sums, self.blocks = list(self.sums), None  # the norm and the update must get the same objects
+        if self.held_in is not None:
+            summed = self.memory.mark()
+            held = list(in_order(self.held_in.result(), self.order))
             for block, into in zip(self.sums, held, strict=True):
-                self._memory.save(block, into, summed)
+                self.memory.save(block, into, summed)
             self.sums = held
 
     def finished(self, index: int) -> Any:

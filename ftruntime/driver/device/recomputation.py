@@ -1,12 +1,14 @@
 """Checksums the gradients of a microbatch that is computed again to check another replica (docs/train.md)."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from ftruntime.driver.compute_memory import ComputeMemory, block_check
 from ftruntime.driver.worker import Work
 
 
+@dataclass(eq=False, repr=False)
 class Recomputation:
     """Checksums the gradients of a recomputed microbatch. Call the object for each finished bucket.
 
@@ -14,15 +16,11 @@ class Recomputation:
     thread, with 8 bytes for each bucket, which are zeros if a sample could not be read.
     """
 
-    def __init__(
-        self,
-        memory: ComputeMemory,
-        run: Callable[[Callable[[], None]], object],
-        done: Callable[[bytes], object],
-    ) -> None:
-        self._memory = memory
-        self._run = run
-        self._done = done
+    _memory: ComputeMemory
+    _run: Callable[[Callable[[], None]], object]
+    _done: Callable[[bytes], object]
+
+    def __post_init__(self) -> None:
         self._events: dict[int, Any] = {}
 
     def __call__(self, work: Work, bucket: int, event: Any) -> None:

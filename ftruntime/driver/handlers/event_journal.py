@@ -138,20 +138,13 @@ class EventJournal:
                 self._write("fed", fed.part, fed.runs, fed.is_stream)
                 if self._audit and fed.tally is not None:
                     self._write("tally", *fed.tally)
-            state = (work.base, self._state.digest)
-            self._write(
-                "computed",
-                work.round,
-                *state,
-                _rows(work.ranges),
-                work.corpus_digest,
-                self._gradient_lists(work),
-            )
+            samples = (_rows(work.ranges), work.corpus_digest)
+            self._write("computed", work.round, work.base, self._state.digest, *samples, self._as_lists(work))
 
     def reused(self, round: Round) -> None:
         work = self._device.gradients.work
         if self._is_whole and work is not None:
-            self._write("reused", round, _rows(self._device.gradients.launched), self._gradient_lists(work))
+            self._write("reused", round, _rows(self._device.gradients.launched), self._as_lists(work))
 
     def applied(
         self, plan: Plan, scalars: Sequence[float], base: tuple[Lineage, int], sums: Sequence[Any]
@@ -169,7 +162,9 @@ class EventJournal:
             after = (self._state.step, self._state.lineage, self._state.digest)
             self._parts()
             self._write("applied", plan.round, contributing, *base, lists, *numbers, *after)
-            self._resources(plan.round)
+            # Whether the next round has begun by now, or this one is still served, is a matter of timing.
+            left_over = sum(share < plan.round for share in self._rank.member.shares)
+            self._write("resources", self._state.step, 1, {**self._device.resources(), "shares": left_over})
 
         return written
 
@@ -183,12 +178,6 @@ class EventJournal:
     def over(self, step: Step, lineage: Lineage) -> None:
         self._write("over", step, lineage)
 
-    def _resources(self, round: Round) -> None:
-        # Whether the next round has begun by now, or this one is still served, is a matter of timing.
-        left_over = [share for share in self._rank.member.shares if share < round]
-        counters = {**self._device.resources(), "shares": len(left_over)}
-        self._write("resources", self._state.step, 1, counters)
-
     def sealed(self, checkpoint: Checkpoint) -> None:
         self._write("sealed", checkpoint.name, checkpoint.step, checkpoint.lineage)
 
@@ -198,7 +187,7 @@ class EventJournal:
         digest = self._state.digest
         return lambda: self._write("shard", name, step, lineage, digest)
 
-    def _gradient_lists(self, work: Work) -> list[list[float]]:
+    def _as_lists(self, work: Work) -> list[list[float]]:
         return self._device.gradients.work_as_lists(work) if self._audit else []
 
     def close(self) -> None:

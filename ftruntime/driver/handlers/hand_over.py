@@ -11,6 +11,7 @@ because only the scheduler knows how long it waits.
 import math
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -33,6 +34,7 @@ SLOWEST_COPY_BPS: Final = 500e6  # from a device that works
 LAST_STEPS: Final = 2  # that a replica may yet apply once its leader has got SIGTERM
 
 
+@dataclass(eq=False, repr=False)
 class HandOver:
     """One rank's wait for its dismissal, which may stand still for ``limit_s``. It runs on the control
     thread.
@@ -40,26 +42,21 @@ class HandOver:
     over:  completes when the rank may exit; any thread may wait for it
     """
 
-    def __init__(
-        self,
-        parts: DriverParts,
-        writer: CheckpointWriter,
-        watchdog: Watchdog,
-        has_silent_rank: Callable[[], bool],
-    ) -> None:
-        self._parts = parts
-        self._writer = writer
-        self._watchdog = watchdog
-        self._has_silent_rank = has_silent_rank
+    _parts: DriverParts
+    _writer: CheckpointWriter
+    _watchdog: Watchdog
+    _has_silent_rank: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self._has_stopped = self._is_overdue = self._has_failed = self._has_notice = False
         self._last_step = math.inf
         self._needed_s = math.inf  # when a last save was first seen to be needed
-        state_bytes = parts.device.snapshots.state_bytes
+        state_bytes = self._parts.device.snapshots.state_bytes
         self._usual_s = notice_seconds() + 2 * state_bytes / USUAL_BPS  # leaves time for a second writer
         self._copy_s = notice_seconds() + state_bytes / SLOWEST_COPY_BPS
         self._extra_s = last_save_seconds()
         self.over: Future[None] = Future()
-        if not (writer.keeps and notice_seconds()):
+        if not (self._writer.keeps and notice_seconds()):
             self.end()
 
     @property

@@ -1,6 +1,7 @@
 """Transfers a rank's whole state: to and from other replicas, and to and from checkpoints. A state travels in
 pieces called *ranges*, and is *staged* (kept aside) until it is installed as the rank's state."""
 
+from dataclasses import dataclass
 from functools import partial
 
 from ftruntime.checkpoints.deadline import JOIN_S
@@ -19,22 +20,19 @@ from .hand_over import HandOver
 from .range_reads import RangeReads
 
 
+@dataclass(eq=False, repr=False)
 class StateTransfers:
     """Sends, fetches, saves and restores a rank's whole state. ``settings.bulk_bps`` limits the send rate."""
 
-    def __init__(
-        self,
-        parts: DriverParts,
-        checkpoint_writer: CheckpointWriter,
-        sums: ExternalSums | None,
-        hand_over: HandOver,
-    ) -> None:
-        self._hand_over = hand_over
-        self._parts = parts
-        self._checkpoint_writer = checkpoint_writer
-        self._snapshots = parts.device.snapshots
+    _parts: DriverParts
+    _checkpoint_writer: CheckpointWriter
+    _sums: ExternalSums | None
+    _hand_over: HandOver
+
+    def __post_init__(self) -> None:
+        self._snapshots = self._parts.device.snapshots
         self._arrived: memoryview | None = None  # the range that is being handled
-        self.reads = RangeReads(parts, sums)
+        self.reads = RangeReads(self._parts, self._sums)
         self._bulk_free = 0.0
         self.handlers: Handlers = {
             f.Freeze: lambda effect: self._snapshots.freeze(effect.lineage),

@@ -5,6 +5,7 @@ A registered rank waits for its store without a limit, because it may hold the o
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -69,33 +70,28 @@ def own_address(replica: Replica, interface: str, store: Where) -> str:
             time.sleep(TICK_S)
 
 
+@dataclass(eq=False, repr=False)
 class WaitReports:
     """Checks once a second, on the control thread, what the rank is waiting for. ``give_up`` ends the
     process."""
 
     _paused_ticks = 0  # of this step, which the script has spent in ``job.pause()``
 
-    def __init__(
-        self,
-        parts: DriverParts,
-        store: StoreRequests,
-        watchdog: Watchdog,
-        observer: Observer | None,
-        give_up: Callable[[f.Exit], object],
-    ) -> None:
-        self._parts = parts
-        self._store = store
-        self._watchdog = watchdog
-        self._observer = observer
-        self._give_up = give_up
+    _parts: DriverParts
+    _store: StoreRequests
+    _watchdog: Watchdog
+    _observer: Observer | None
+    _give_up: Callable[[f.Exit], object]
+
+    def __post_init__(self) -> None:
         self._limit_s = hang_seconds()
         self._step = -1
         self._step_ticks = self._problem_ticks = self._waiting_ticks = 0
         self._earlier_steps_ticks: list[int] = []
         self._kind: object = ""
-        self.holdups = Holdups(parts, store, watchdog)
+        self.holdups = Holdups(self._parts, self._store, self._watchdog)
         self._held_ticks = 0
-        parts.loop.after(TICK_S, self._tick)
+        self._parts.loop.after(TICK_S, self._tick)
 
     def _tick(self) -> None:
         self._parts.loop.after(TICK_S, self._tick)

@@ -175,7 +175,6 @@ class ChildLinks:
         self._own = own
         self._me = PeerIdentity(TREE, job, own.replica, own.position, own.life)
         self._token = token
-        self._position = own.position
         self._fan_out = fan_out
         self.on_answer: Callable[[Position, Answer], object] = lambda child, answer: None
         self.on_assembled: Callable[[Position], object] = lambda child: None
@@ -243,7 +242,7 @@ class ChildLinks:
         """Return the child whose subtree holds ``position``, or None if that position is not below this
         rank."""
         while (above := parent(position, self._fan_out)) is not None:
-            if above == self._position:
+            if above == self._own.position:
                 return position
             position = above
         return None
