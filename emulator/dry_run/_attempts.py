@@ -45,7 +45,7 @@ class Attempts(ABC):
     def run(self) -> int:
         """Make the attempts, and return the last exit status. Raises ConfigError or BuildError."""
         for starts_left in reversed(range(MAX_STARTS)):
-            status = self._attempt()
+            status = self._attempt(self.dry_run)
             requests = [r for r in read_reports(self.dry_run.folder) if isinstance(r, Unfold)]
             if not requests:
                 break
@@ -53,7 +53,7 @@ class Attempts(ABC):
         return 1 if status == STEPS_LOST else status  # a dry run's own 3 means "not tested"
 
     @abstractmethod
-    def _attempt(self) -> int:
+    def _attempt(self, dry_run: DryRunSettings) -> int:
         """Run the job once, and return its exit status."""
 
     @abstractmethod

@@ -1,15 +1,30 @@
-"""Completes the ``data_rank`` that the ranks of a ``Job`` give, if only some of them run the script."""
+"""Finds the share of the samples that each rank of a replica reads, even if only some run the script."""
 
 import sys
 from collections.abc import Callable, Mapping
 
+import torch
+
+from ftruntime.train.model.layout import SAME_SAMPLES, ReplicaLayout
 from ftruntime.train.model.replica_collectives import gathered
 
 from .settings import DryRunSettings
 
 
+def data_ranks(layout: ReplicaLayout) -> list[int]:
+    """Return the data-parallel index of each position of the replica. All its ranks call it together."""
+    if (mesh := layout._mesh) is None:
+        return (
+            list(range(layout.ranks)) if layout.batch_ranks == layout.ranks else gathered(layout.batch_index)
+        )
+    names = mesh.mesh_dim_names or ("dp",)
+    shape = torch.Size(1 if name in SAME_SAMPLES else n for name, n in zip(names, mesh.shape, strict=True))
+    indices = torch.arange(shape.numel(), device="cpu").view(shape).expand(mesh.shape).flatten()
+    return indices[mesh.mesh.flatten().argsort()].tolist()
+
+
 def job_shares(own: int, dry_run: DryRunSettings, unfold: Callable[[list[int]], object]) -> list[int]:
-    """Return the share of the samples that each rank of the replica reads. All ranks call it together.
+    """Complete the ``data_rank`` that the ranks of a ``Job`` give. All ranks call it together.
 
     Megatron-Core knows how many shares there are. Otherwise the last rank has the last, so it must run.
     """

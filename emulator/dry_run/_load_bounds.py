@@ -74,7 +74,8 @@ class Load(msgspec.Struct, frozen=True):
 
     def problems(self) -> Iterator[str]:
         """Yield a line on the figure that exceeds its bound most, if any does."""
-        over = [each for each in _flat(self.figures) if each[2].is_excessive]
+        every = ((when, *item) for when, named in self.figures.items() for item in named.items())
+        over = [each for each in every if each[2].is_excessive]
         if over:
             when, name, figure = max(over, key=lambda each: each[2].count / max(1, each[2].bound))
             more = f" ({len(over) - 1} more counts are over their bounds)" if len(over) > 1 else ""
@@ -89,8 +90,8 @@ class Load(msgspec.Struct, frozen=True):
             cells = [
                 f"{figure.count:,} in {WHEN[when]} "
                 f"({'OVER' if figure.is_excessive else 'bound'} {figure.bound:,})"
-                for when, measure, figure in _flat(self.figures)
-                if measure == name
+                for when, named in self.figures.items()
+                if (figure := named.get(name))
             ]
             if cells:
                 yield f"load, {words}: {', '.join(cells)}"
@@ -100,10 +101,6 @@ class Load(msgspec.Struct, frozen=True):
             "and a real one a few; timing decides the polls, the heartbeats, and how many leaders try to "
             "commit"
         )
-
-
-def _flat(figures: dict[str, dict[str, Figure]]) -> list[tuple[str, str, Figure]]:
-    return [(when, name, figure) for when, named in figures.items() for name, figure in named.items()]
 
 
 def figures_of(period: Period, config: JobConfig) -> dict[str, Figure]:

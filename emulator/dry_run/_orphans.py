@@ -3,7 +3,8 @@
 import contextlib
 import os
 from collections.abc import Collection
-from pathlib import Path
+
+import psutil
 
 
 def reap_orphans(own: Collection[int]) -> None:
@@ -15,9 +16,4 @@ def reap_orphans(own: Collection[int]) -> None:
 
 
 def child_pids() -> set[int]:
-    pids = set()
-    for status in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            if int(status.read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
-                pids.add(int(status.parent.name))
-    return pids
+    return {child.pid for child in psutil.Process().children()}

@@ -33,19 +33,10 @@ def multi_tensor_adam(
     chunk_size: int, overflow: Any, tensors: list[list[torch.Tensor]], *options: Any
 ) -> None:
     """Take one step of Adam, with the arguments of DeepSpeed's kernel."""
-    gradients, parameters, means, squares = tensors
+    gradients, parameters, *moments = tensors
     lr, beta1, beta2, eps, step, mode, corrects_bias, decay = options
-    steps = [parameters[0].new_full((), step if corrects_bias else LATE_STEP, dtype=torch.float32)]
-    update = torch._fused_adamw_ if mode == ADAMW_MODE else torch._fused_adam_
+    count = parameters[0].new_full((), step if corrects_bias else LATE_STEP, dtype=torch.float32)
+    steps = [count] * len(parameters)
+    update: Any = torch._fused_adamw_ if mode == ADAMW_MODE else torch._fused_adam_
     settings = {"lr": lr, "beta1": beta1, "beta2": beta2, "weight_decay": decay, "eps": eps}
-    update(
-        parameters,
-        gradients,
-        means,
-        squares,
-        [],
-        steps * len(parameters),
-        amsgrad=False,
-        maximize=False,
-        **settings,
-    )
+    update(parameters, gradients, *moments, [], steps, amsgrad=False, maximize=False, **settings)

@@ -41,14 +41,12 @@ from ftruntime.train.state.trainee import TorchTrainee
 from ..gpu.machine import Machine
 from ..gpu.timing.commit import commit_seconds, commit_work
 from ..gpu.timing.recording import LAUNCH, SYNC_STREAM
-from ._extra_loaders import LIMIT_S, ExtraLoaders, batch_hash
+from ._extra_loaders import LIMIT_S, ExtraLoaders, StreamCheck, batch_hash, common_firsts, survey
 from ._job_facts import StartWarnings, model_size, seeking
-from ._job_shares import job_shares
-from ._shard_survey import common_firsts, survey
+from ._job_shares import data_ranks, job_shares
 from ._start_phase import Phase, own_phase
 from ._timed_all_reduce import TimedAllReduce
 from ._usual_steps import UsualSteps
-from .fed_samples import StreamCheck, data_ranks
 from .loop_end import loop_end
 from .placeholder_ranks import Pass
 from .progress import busy_file
@@ -109,7 +107,10 @@ class DryRunExecution(Execution):
     def adapt(cls, trainee: TorchTrainee, config: JobConfig) -> JobConfig:
         """Adapt the job's configuration to mock GPUs, and stretch its timeouts."""
         cls._asked = config
-        sums = cls._dry_run_sums(config.ftar.sums)
+        sums: str = config.ftar.sums
+        if sums != "ftar" or backends.missing_modules(sums) or backends.ucx_conflict():
+            # Network faults can be injected only into the back ends ``ftar`` and ``ring``.
+            sums = "ring" if cls._network_fails() else "nccl" if sums == "ftar" else sums
         cls._state = TrackedState(cls.machine, trainee)
         is_small = all(gathered(sum(config.ftar.buckets) <= cls.machine.compute_bytes))
         is_whole = is_small and (sums != "ring" or trainee.place.on_cpu)
@@ -127,7 +128,8 @@ class DryRunExecution(Execution):
         if cls._state.large:
             ranges = max(CatchUp().ranges, *gathered(-(-sum(map(len, trainee.state())) // RANGE_BYTES)))
             used = replace(used, catch_up=replace(used.catch_up, ranges=min(ranges, used.catch_up.ranges)))
-        cls._note_changes(config, used)
+        for name, before, after in changed_settings(config, used):
+            cls.machine.substitute(f"the setting {name}", f"{after} in place of {before}")
         if config.ftar.sums == "ftar" != sums:
             cls.machine.substitute("FTAR", f"not run; {backends.INSTALL} lets it run")
         timeouts = {name: cls._factor() * seconds for name, seconds in asdict(config.timeouts).items()}
@@ -136,11 +138,6 @@ class DryRunExecution(Execution):
     @classmethod
     def _factor(cls) -> float:
         return cls.dry_run.timeout_factor if cls.dry_run.replicas else 1
-
-    @classmethod
-    def _note_changes(cls, asked: JobConfig, used: JobConfig) -> None:
-        for name, before, after in changed_settings(asked, used):
-            cls.machine.substitute(f"the setting {name}", f"{after} in place of {before}")
 
     def __init__(self, me: Environment, trainee: TorchTrainee, config: JobConfig) -> None:
         super().__init__(me, trainee, config)
@@ -200,7 +197,7 @@ class DryRunExecution(Execution):
             return
         instead = f"not compared with a second reader, once such loaders had taken {LIMIT_S:g} s"
         left_out = partial(self.machine.substitute, "batches of further shards", instead)
-        body.verify_fed = check = StreamCheck(feed, ranks, self.machine.warn, loaders, left_out)
+        body.verify_fed = check = StreamCheck(loaders, ranks, self.machine.warn, left_out)
         closing = ExitStack()
         closing.callback(feed.close)
         closing.callback(check.close)
@@ -214,11 +211,11 @@ class DryRunExecution(Execution):
         firsts = {}
         for stream in feed._own[:1] if feed._stride == 1 else ():
             shard = feed._shard(stream)
-            if (first := check.first_hash(shard)) == batch_hash(feed._reader(stream)):
+            if (first := check.read(shard, 0)) == batch_hash(feed._reader(stream)):
                 firsts[shard] = first
         if not self.me.life:
             limit_s = SURVEY_S / 2 if self.dry_run.folded and feed._stride == 1 else SURVEY_S
-            common, is_whole = common_firsts(feed, loaders, limit_s)
+            common, is_whole = common_firsts(loaders, limit_s)
             firsts |= common
             if not is_whole:
                 instead = f"compared between processes only for as many shards as they read in {limit_s:g} s"
@@ -239,7 +236,7 @@ class DryRunExecution(Execution):
             return
         index = self.me.replica * len(dry_run.real_ranks) + dry_run.real_ranks.index(self.me.position)
         if not any(isinstance(r, OpenedShards) and r.index == index for r in read_reports(dry_run.folder)):
-            report(dry_run.folder, survey(feed, index, dry_run.processes, self.machine.warn, loaders))
+            report(dry_run.folder, survey(loaders, index, dry_run.processes, self.machine.warn))
 
     def _doom_device(self, kind: str) -> None:
         self.machine.fault = self._injector.fail_device
@@ -257,16 +254,6 @@ class DryRunExecution(Execution):
     @classmethod
     def _network_fails(cls) -> bool:
         return any(kind_of(fault) in NETWORK_KINDS for fault in cls.dry_run.faults)
-
-    @classmethod
-    def _dry_run_sums(cls, asked: str) -> str:
-        """Return the name of the all-reduce back end to use in place of ``asked``. Network faults can be
-        injected only into the back ends ``ftar`` and ``ring``."""
-        if asked == "ftar" and not (backends.missing_modules(asked) or backends.ucx_conflict()):
-            return asked
-        if cls._network_fails():
-            return "ring"
-        return "nccl" if asked == "ftar" else asked
 
     def driver(self, settings: Settings, shelf: TorchShelf | None) -> Driver:
         """Create a driver that injects faults, and starts the ranks that do not run the script."""
@@ -305,11 +292,8 @@ class DryRunExecution(Execution):
 
         backends.platform = MockPlatform(self.machine, delay_s if self._network_fails() else None)
         parts = ["communicator", "flags and slots"]
-        parts += (
-            []
-            if self._network_fails() or os.environ.get(backends.LOOP_VARIABLE) == "python"
-            else ["native loop"]
-        )
+        if not (self._network_fails() or os.environ.get(backends.LOOP_VARIABLE) == "python"):
+            parts.append("native loop")
         parts += ["one-sided writes"] if self.config.replicas > 1 else []
         for part in parts:
             report(self.dry_run.folder, RealPart(f"FTAR's {part}"))
@@ -412,7 +396,7 @@ class DryRunExecution(Execution):
         limit_s = self.config.timeouts.round / self._factor()
         buckets = (self._full_size or self.config.ftar).buckets
         sizes = sum(buckets), sum(tensor.nbytes for tensor in self.trainee.tensors)
-        report(self.dry_run.folder, Sizes(*sizes, step_s, self._tracks_elements))
+        report(self.dry_run.folder, Sizes(*sizes, self._tracks_elements))
         if step_s > limit_s:
             raise ConfigError(
                 f"timeouts.round is {limit_s:g} s, and a step needs {step_s:.3g} s even at the peak rate of "

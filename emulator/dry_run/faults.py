@@ -92,15 +92,6 @@ def check_faults(faults: Sequence[AnyFault], has_nodes: bool = False) -> None:
             raise ConfigError(f"faults[{index}]: {fault.point} needs fthsdp emulate; name a point of a rank")
 
 
-def as_crashes(fault: AnyFault, shape: JobShape) -> list[AnyFault]:
-    """Return the crashes of replicas that the loss of a node or job amounts to, or else ``fault``, if
-    the emulator knows its kind."""
-    if kind_of(fault) not in JOB_KINDS:
-        return [fault] if kind_of(fault) in vocabulary.KINDS else []
-    onset = {name: getattr(fault, name) for name in ("at", "step", "phase", "point")}
-    return [vocabulary.Crash(replica=replica, **onset) for replica in victims(fault, shape)]
-
-
 def is_shared(fault: AnyFault) -> bool:
     """Return whether the fault hits the network or the store, rather than processes."""
     return kind_of(fault) in (*NETWORK_KINDS, *STORE_KINDS)

@@ -45,19 +45,16 @@ def write_planning(
         step_seconds=step.seconds if step else None,
         step_low_seconds=step.low_seconds if step else None,
         step_high_seconds=step.high_seconds if step else None,
-        model=job.model if job else None,
         needed_bytes=max((needed_bytes(dry_run, usage) for usage in usages), default=None),
         growth_bytes=max((usage.growth_bytes for usage in usages), default=0),
         host_needed_bytes=host.needed_bytes if host else None,
         host_memory_bytes=host.capacity_bytes if host else None,
         host_memory_is_given=bool(dry_run.host_bytes),
-        steps=job.steps if job else None,
-        buckets=job.buckets if job else None,
-        commit_seconds=job.commit_seconds if job else None,
         stream=min(streams, key=lambda stream: stream.seconds_per_step, default=None),  # the least disturbed
         sharded_data=any(each.sharded_data for each in seen),
         pauses=_longest_pauses(seen),
         warnings=[*dict.fromkeys(_warnings(reports, seen, fit, step, check or {}))],
+        **(msgspec.structs.asdict(job) if job else {}),
     )
     (dry_run.folder / FILE).write_bytes(msgspec.json.format(msgspec.json.encode(planning)) + b"\n")
 

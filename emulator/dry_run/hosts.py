@@ -184,8 +184,8 @@ class LaunchOnHosts(Attempts):
         self._options, dry_run = set_up(options, gpus, slowdown, choices)
         super().__init__(dry_run)
 
-    def _attempt(self) -> int:
-        return keep_job(self.dry_run, partial(run_job, self._options))
+    def _attempt(self, dry_run: DryRunSettings) -> int:
+        return keep_job(dry_run, partial(run_job, self._options))
 
     def _prepare(self, new: DryRunSettings) -> DryRunSettings:
         self._options, new = _fitted(self._options, new, self._slowdown)

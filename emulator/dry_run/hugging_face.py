@@ -156,7 +156,8 @@ def _placeholders(machine: Machine, model: Any, quantizer: Any) -> dict[str, Ten
     generator = torch.Generator().manual_seed(0)
     weights = {}
     for name, meta in (*model.named_parameters(remove_duplicate=False), *model.named_buffers()):
-        if name in tied or not _is_stored(model, name):
+        path, _, own = name.rpartition(".")
+        if name in tied or own in model.get_submodule(path)._non_persistent_buffers_set:
             continue
         quantized = hasattr(meta, "quant_state") or hasattr(meta, "SCB")
         dtype = model.config.dtype if quantized else meta.dtype
@@ -166,8 +167,3 @@ def _placeholders(machine: Machine, model: Any, quantizer: Any) -> dict[str, Ten
             weight.copy_(drawn if meta.ndim > 1 else 1 + drawn)  # Vectors are scales and variances.
         weights[name] = weight
     return weights
-
-
-def _is_stored(model: Any, name: str) -> bool:
-    path, _, own = name.rpartition(".")
-    return own not in model.get_submodule(path)._non_persistent_buffers_set

@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import math
 import os
 import secrets
 import signal
@@ -37,7 +36,7 @@ from .hosts import check_machine
 from .memory_fit import is_failure_of_short_run, leaks, usages_in, without_growth, without_limit
 from .origin import ForkedOrigin
 from .placeholder_ranks import ignore_connections
-from .report import Finding, RankFailure, own_rank, read_reports, report, take_reports
+from .report import Finding, RankFailure, Stopped, own_rank, read_reports, report, take_reports
 from .scheduler import POLL_S, Main, keep_job, run_in_fork
 from .settings import DryRunSettings
 from .step_time import save_recordings, take_recordings
@@ -70,10 +69,7 @@ class Launch(Attempts):
             self._add_healthy_steps()
         return 0
 
-    def _attempt(self) -> int:
-        return self._run(self.dry_run)
-
-    def _run(self, dry_run: DryRunSettings) -> int:
+    def _attempt(self, dry_run: DryRunSettings) -> int:
         self._children.describe(dry_run)
         if dry_run.replicas:
             return _run_replicas(dry_run, self._children.sandbox)
@@ -128,7 +124,7 @@ class Launch(Attempts):
         with tempfile.TemporaryDirectory(prefix="fthsdp-again-", ignore_cleanup_errors=True) as name:
             folder = Path(name)
             self._children.sandbox.make(folder, again.command)
-            status = self._run(dataclasses.replace(again, folder=folder, started_s=time.monotonic()))
+            status = self._attempt(dataclasses.replace(again, folder=folder, started_s=time.monotonic()))
             yield status, folder
 
     def _set_up_children(self) -> Children:
@@ -147,23 +143,30 @@ def _without_faults(dry_run: DryRunSettings, steps: int) -> DryRunSettings:
     return dataclasses.replace(dry_run, faults=(), drawn=0, nodes=0, has_nodes=False, steps=steps)
 
 
-def rank_environment(dry_run: DryRunSettings, environment: dict[str, str]) -> dict[str, str]:
-    """Return ``environment`` with the rank variables that the process would have in a full-size replica.
-
-    The launcher's values differ from those, because it starts only some of the ranks.
-    """
-    return environment | _rank_variables(dry_run, dry_run.real_ranks[int(environment["RANK"])])
+def rank_variables(dry_run: DryRunSettings, index: int) -> dict[str, str]:
+    """Return the variables that process ``index`` of a replica would have if all ranks were started."""
+    rank, on_host = dry_run.real_ranks[index], dry_run.ranks_on_host
+    return {
+        "RANK": str(rank),
+        "WORLD_SIZE": str(dry_run.ranks),
+        "LOCAL_RANK": str(rank % on_host),
+        "LOCAL_WORLD_SIZE": str(on_host),
+        "GROUP_RANK": str(rank // on_host),
+        REAL_RANKS: ",".join(map(str, dry_run.real_ranks)) if dry_run.folded else "",
+    }
 
 
 def _adapt(dry_run: DryRunSettings, environment: dict[str, str]) -> dict[str, str]:
     """Return a rank's environment, and report a restart that no injected fault explains."""
     if not dry_run.replicas:
         return environment
-    replica = int(environment["FTHSDP_REPLICA"])
-    if environment["RANK"] == "0" and int(environment["FTHSDP_LIFE"]) > _excused_lives(dry_run, replica):
-        text = f"its replica restarted without a fault; see {dry_run.folder / 'errors'}"
-        report(dry_run.folder, Finding(f"{replica}/0", text))
-    return rank_environment(dry_run, environment)
+    folder, replica, faults = dry_run.folder, int(environment["FTHSDP_REPLICA"]), range(len(dry_run.faults))
+    # A fault of the whole job excuses any number of restarts.
+    if environment["RANK"] == "0" and not any(struck_file(folder, index).exists() for index in faults):
+        if int(environment["FTHSDP_LIFE"]) > sum(struck_file(folder, at, replica).exists() for at in faults):
+            text = f"its replica restarted without a fault; see {folder / 'errors'}"
+            report(folder, Finding(f"{replica}/0", text))
+    return environment | rank_variables(dry_run, int(environment["RANK"]))
 
 
 def _forking_ranks(
@@ -173,26 +176,6 @@ def _forking_ranks(
     on_error = partial(report_failure, dry_run.folder)
     with contextlib.closing(ForkedOrigin(partial(_adapt, dry_run), on_error, inherited, sandbox)):
         return main()
-
-
-def _excused_lives(dry_run: DryRunSettings, replica: int) -> float:
-    """Return how many restarts of ``replica`` the faults injected so far can explain."""
-    indices = range(len(dry_run.faults))
-    if any(struck_file(dry_run.folder, index).exists() for index in indices):
-        return math.inf  # a fault of the whole job
-    return sum(struck_file(dry_run.folder, index, replica).exists() for index in indices)
-
-
-def _rank_variables(dry_run: DryRunSettings, rank: int) -> dict[str, str]:
-    on_host = dry_run.ranks_on_host
-    return {
-        "RANK": str(rank),
-        "WORLD_SIZE": str(dry_run.ranks),
-        "LOCAL_RANK": str(rank % on_host),
-        "LOCAL_WORLD_SIZE": str(on_host),
-        "GROUP_RANK": str(rank // on_host),
-        REAL_RANKS: ",".join(map(str, dry_run.real_ranks)) if dry_run.folded else "",
-    }
 
 
 def report_failure(folder: Path, text: str) -> None:
@@ -213,7 +196,8 @@ def _run_replicas(dry_run: DryRunSettings, sandbox: Sandbox) -> int:
     )
     if dry_run.nodes:
         # The mock cannot be uninstalled, and a further attempt needs it with other settings.
-        return run_in_fork(dry_run, partial(_run_on_nodes, dry_run, sandbox, options))
+        note_stop = partial(report, dry_run.folder, Stopped())
+        return run_in_fork(partial(_run_on_nodes, dry_run, sandbox, options), note_stop)
     return keep_job(dry_run, partial(_forking_ranks, dry_run, sandbox, partial(run_job, options)))
 
 
@@ -274,8 +258,8 @@ def _run_once(dry_run: DryRunSettings) -> int:
             loop.stop()
 
     def start() -> None:
-        for rank in dry_run.real_ranks:
-            own = torchrun_variables | _rank_variables(dry_run, rank) if dry_run.ranks > 1 else {}
+        for index, rank in enumerate(dry_run.real_ranks):
+            own = torchrun_variables | rank_variables(dry_run, index) if dry_run.ranks > 1 else {}
             processes[rank] = warm.start(list(dry_run.command), {**os.environ, **own}, stderr)
             watch(loop, processes[rank], partial(exited, rank))
         reap(child_pids())  # the ranks, and the processes that have forked them

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from ..gpu.models import MODELS, allowance_bytes, format_bytes
 from .host_fit import HostFit, host_fit, on_hosts
 from .planning import Caveat
-from .report import Blame, Optimizing, Report, Usage, rank_name
+from .report import Blame, Optimizing, Report, Stopped, Usage, rank_name
 from .settings import DryRunSettings
 
 LONGEST_RUN_STEPS = 1_000_000  # of a job whose end is not known
@@ -132,57 +132,64 @@ def needed_bytes(dry_run: DryRunSettings, usage: Usage) -> int:
     return max(usage.peak_bytes, usage.refused_bytes) + allowance
 
 
+def fullest_shared(dry_run: DryRunSettings, reports: Sequence[Report]) -> Usage | None:
+    shared = (usage for usage in usages_in(reports) if usage.sharing)
+    return max(shared, key=lambda usage: needed_bytes(dry_run, usage), default=None)
+
+
 def judge(dry_run: DryRunSettings, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
     """Judge the GPUs and the hosts. ``trained`` says that the peak includes the state of an optimizer."""
     host = host_fit(dry_run, reports)
-    fit = _judge_gpus(dry_run, reports, failed, trained)._replace(host=host)
-    if fit.fits is False:
-        return fit
-    if host is not None and not host.fits:
+    fit = _judge_gpus(dry_run, reports, failed, trained)
+    if fit.fits is not False and host is not None and not host.fits:
         verdict = host.verdict + (f"; a GPU needs {fit.need}" if fit.need else "")
         problem = "the job runs out of host memory"
-        return Fit(False, None, verdict, fit.warnings, host=host, problem=problem, subject="host memory")
-    if fit.fits and (leak := min(leaks(dry_run, reports), default=None)):
+        fit = Fit(False, None, verdict, fit.warnings, problem=problem, subject="host memory")
+    elif fit.fits and (leak := min(leaks(dry_run, reports), default=None)):
         verdict = f"DOES NOT FIT: {leak.words}; until now a GPU needs {fit.need}"
         problem = "the script keeps tensors of each step: detach what it logs, or call .item() on it"
         others = tuple(warning for warning in fit.warnings if warning.code != "growth")
-        return Fit(False, None, verdict, others, host=host, problem=problem, subject="memory")
-    if fit.fits and has_idle_optimizer(reports):
-        verdict = f"NOT KNOWN whether it fits: it trained no step, and took {fit.need} without one"
-        return Fit(None, None, verdict, host=host)
-    return fit
+        fit = Fit(False, None, verdict, others, problem=problem, subject="memory")
+    elif fit.fits and has_idle_optimizer(reports):
+        fit = _unknown(f"it trained no step, and took {fit.need} without one")
+    elif fit.fits is None and failed and Stopped() in reports and not mock_error(reports):
+        why = "a signal such as SIGTERM stopped the dry run before its end"
+        return _unknown(f"{why}; run it again, with more time or fewer steps")
+    shared = fullest_shared(dry_run, reports)
+    if shared is not None and needed_bytes(dry_run, shared) <= shared.capacity_bytes:  # else a problem
+        fit = fit._replace(warnings=(Caveat("shared_gpu", shared.sharing), *fit.warnings))
+    return fit._replace(host=host)
+
+
+def _unknown(why: str) -> Fit:
+    return Fit(None, None, f"NOT KNOWN whether it fits: {why}")
 
 
 def _judge_gpus(dry_run: DryRunSettings, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
     if failed and (error := mock_error(reports)):
-        return Fit(
-            None, None, f"NOT KNOWN whether it fits: not tested, because of fthsdp's mock GPU: {error}"
-        )
+        return _unknown(f"not tested, because of fthsdp's mock GPU: {error}")
     usages = [usage for usage in usages_in(reports) if usage.peak_bytes or usage.refused_bytes]
     if not usages:
-        return Fit(None, None, "NOT KNOWN whether it fits: no process that ended by itself has used a GPU")
+        return _unknown("no process that ended by itself has used a GPU")
     most = max(usages, key=lambda usage: needed_bytes(dry_run, usage) * (1 + ROUNDING * usage.unlimited))
     spare_bytes = most.capacity_bytes - needed_bytes(dry_run, most)
     taken = f"{format_bytes(needed_bytes(dry_run, most))} of {format_bytes(most.capacity_bytes)}"
     refused = any(usage.refused_bytes for usage in usages)
     if refused and not failed:
-        caught = f"it caught an out-of-memory error at {taken}, and trained no step after it"
-        return Fit(None, None, f"NOT KNOWN whether it fits: {caught}")
+        return _unknown(f"it caught an out-of-memory error at {taken}, and trained no step after it")
     caveats = list(_caveats(usages, most, spare_bytes))
     if refused or spare_bytes < 0:
-        if most.refused_bytes or any(
-            each.crashed for each in usages_in(reports) if each.unlimited == most.unlimited
-        ):
-            return Fit(
-                False, None, f"DOES NOT FIT: it needs at least {taken}, {_contents(most, spare_bytes)}"
-            )
-        verdict = f"DOES NOT FIT: it needs {taken}, {_contents(most, spare_bytes)}; {_larger_gpus(most)}"
+        need = f"{taken}, {_contents(most, spare_bytes)}"
+        same_run = (each for each in usages_in(reports) if each.unlimited == most.unlimited)
+        if most.refused_bytes or any(each.crashed for each in same_run):
+            return Fit(False, None, f"DOES NOT FIT: it needs at least {need}")
+        verdict = f"DOES NOT FIT: it needs {need}; {_larger_gpus(most)}"
         return Fit(False, min(spare_bytes, 0) or None, verdict, tuple(caveats))
     if failed:
-        verdict = f"NOT KNOWN whether it fits: the program failed, and took {taken} until then"
+        verdict = f"the program failed, and took {taken} until then"
         if any(usage.crashed and usage.covered for usage in usages):
             verdict += "; if the code after the loop needs the steps that were cut, leave --steps out"
-        return Fit(None, None, verdict)
+        return _unknown(verdict)
     if not trained:
         caveats.append(Caveat("coverage", "no optimizer has stepped twice, and training may need more"))
     if errors := max(usage.memory_errors for usage in usages):

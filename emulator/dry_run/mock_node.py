@@ -13,11 +13,11 @@ from ftruntime.launch.ranks.processes import REAL_RANKS
 
 from .children import Children
 from .hosts import check_memory, described
-from .launch import rank_environment, report_failure
+from .launch import rank_variables, report_failure
 from .origin import ForkedOrigin
 from .placeholder_ranks import ignore_connections
 from .report import Unfold, read_reports
-from .scheduler import POLL_S, Main, keep_node
+from .scheduler import POLL_S, Main, run_in_fork
 from .settings import DryRunSettings
 
 NEXT_ATTEMPT_S: Final = 120.0  # for the launcher to decide whether the job starts again
@@ -51,7 +51,7 @@ class _NodeOrigin(ForkedOrigin):
     def _in_full_replica(self, environment: dict[str, str]) -> dict[str, str]:
         folder = _folder_in(environment)  # read again, since another launcher may have taken this node over
         job = described(folder, self._gpus).dry_run((), folder)
-        return rank_environment(job, environment) if job.folded else environment
+        return environment | rank_variables(job, int(environment["RANK"])) if job.folded else environment
 
 
 def _report_failure(text: str) -> None:
@@ -66,20 +66,16 @@ def run_mock_node(gpus: str, command: tuple[str, ...], node: Main) -> int:
     """Run ``node`` so that it starts the ranks of ``command`` on mock GPUs, and return its exit status.
     Raises ConfigError, BuildError and OSError."""
     with contextlib.closing(Children()) as children:
-        return keep_node(partial(_serve, gpus, command, children, node))
+        return run_in_fork(partial(_serve, gpus, command, children, node), revives=True)
 
 
 def _serve(gpus: str, command: tuple[str, ...], children: Children, node: Main) -> int:
     with contextlib.closing(_NodeOrigin(gpus, command, children)) as origin:
         status = node()
-    if origin.dry_run is not None and _starts_again(origin.dry_run):
-        os.kill(os.getpid(), signal.SIGKILL)  # ``keep_node`` replaces a killed node
+    if (ended := origin.dry_run) is not None:  # the launcher may repeat it, with the script at more ranks
+        latest_s = time.monotonic() + NEXT_ATTEMPT_S
+        while any(isinstance(r, Unfold) for r in read_reports(ended.folder)) and time.monotonic() < latest_s:
+            time.sleep(10 * POLL_S)
+        if described(ended.folder, ended.gpus).unfold != ended.unfold:
+            os.kill(os.getpid(), signal.SIGKILL)  # ``run_in_fork`` replaces a killed node
     return status
-
-
-def _starts_again(ended: DryRunSettings) -> bool:
-    """Return whether the launcher repeats the job, with the script at more ranks."""
-    latest_s = time.monotonic() + NEXT_ATTEMPT_S
-    while any(isinstance(r, Unfold) for r in read_reports(ended.folder)) and time.monotonic() < latest_s:
-        time.sleep(10 * POLL_S)
-    return described(ended.folder, ended.gpus).unfold != ended.unfold

@@ -65,9 +65,8 @@ class ForkedOrigin:
         return request_fork(self._connection, request, descriptor)
 
     def adapt(self, command: list[str], environment: dict[str, str]) -> tuple[list[str], dict[str, str]]:
-        return self._sandbox.scratch.relocated(command) if self._sandbox else command, self._adapt(
-            environment
-        )
+        command = self._sandbox.scratch.relocated(command) if self._sandbox else command
+        return command, self._adapt(environment)
 
     def close(self) -> None:
         WarmRanks.origin = None

@@ -16,9 +16,16 @@ def check_command(command: Sequence[str]) -> None:
     """Raise ConfigError unless the command names a script, a module or a program that can be run."""
     if command and command[0].startswith("-") and (command[0] != "-m" or len(command) < 2):
         raise ConfigError(f"{command[0]} is no program: write SCRIPT or -m MODULE after --")
-    if is_python(command):
-        check_script(command)
-        _check_module(command)
+    if not is_python(command):
+        return
+    check_script(command)
+    if command[0] == "-m" and not os.path.exists(name := command[1].partition(".")[0]):
+        try:
+            spec = importlib.util.find_spec(name)  # which does not run the package
+        except (ImportError, ValueError) as error:
+            raise ConfigError(f"-m {name}: {error}") from None
+        if spec is None and not os.path.exists(f"{name}.py"):
+            raise ConfigError(f"there is no module {name}: install it, or name a script")
 
 
 def is_python(command: Sequence[str]) -> bool:
@@ -33,15 +40,3 @@ def is_python(command: Sequence[str]) -> bool:
     is_shell = command[0].endswith(".sh") or (first.startswith(b"#!") and b"python" not in first)
     is_launcher = Path(command[0]).name in LAUNCHERS
     return not (is_shell or is_launcher or first.startswith(b"\x7fELF"))
-
-
-def _check_module(command: Sequence[str]) -> None:
-    """Raise ConfigError if ``command`` names a module that does not exist. Its package is not run here."""
-    if command[0] != "-m" or os.path.exists(name := command[1].partition(".")[0]):
-        return
-    try:
-        spec = importlib.util.find_spec(name)
-    except (ImportError, ValueError) as error:
-        raise ConfigError(f"-m {name}: {error}") from None
-    if spec is None and not os.path.exists(f"{name}.py"):
-        raise ConfigError(f"there is no module {name}: install it, or name a script")

@@ -160,14 +160,10 @@ EXTENDED = Substitute("the last step", "moved, so that each replica trained afte
 
 
 class Sizes(msgspec.Struct, tag=True):
-    """The sizes of the gradients and the state at one rank of a Trainer.
-
-    ``step_s`` is the time that the matrix products of a step need at the GPU's peak rate.
-    """
+    """The sizes of the gradients and the state at one rank of a Trainer."""
 
     gradient_bytes: int
     state_bytes: int
-    step_s: float
     is_tracked: bool  # whether tracked elements stood for the gradients or for tensors of the state
 
 

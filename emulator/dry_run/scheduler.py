@@ -75,7 +75,7 @@ class Task:
 
 
 @contextlib.contextmanager
-def _forwarding_signals(task: Task, note: Callable[[], None] = lambda: None) -> Iterator[None]:
+def _forwarding_signals(task: Task, note: Callable[[], None]) -> Iterator[None]:
     insists = Insistence().insists
 
     def forward(number: int, frame: object) -> None:
@@ -93,21 +93,12 @@ def _forwarding_signals(task: Task, note: Callable[[], None] = lambda: None) -> 
             signal.signal(number, handler)
 
 
-def keep_node(main: Main) -> int:
-    """Run a node until it ends by itself, and return its exit status."""
-    node = Task(main)
-    with _forwarding_signals(node):
-        while (status := node.revive()) is None:
-            reap_orphans([node.process.pid])
-            time.sleep(POLL_S)
-    return status if status >= 0 else 1
-
-
-def run_in_fork(dry_run: DryRunSettings, main: Main) -> int:
-    """Call ``main`` in a child process, so that this one keeps its state. Return its exit status."""
+def run_in_fork(main: Main, note_signal: Callable[[], None] = lambda: None, revives: bool = False) -> int:
+    """Call ``main`` in a child process, so that this one keeps its state, and return its exit status. If it
+    ``revives`` that process, a kill starts it again."""
     task = Task(main)
-    with _forwarding_signals(task, partial(report, dry_run.folder, Stopped())):
-        while (status := task.process.poll()) is None:
+    with _forwarding_signals(task, note_signal):
+        while (status := task.revive() if revives else task.process.poll()) is None:
             reap_orphans([task.process.pid])
             time.sleep(POLL_S)
     return status if status >= 0 else 1
@@ -155,7 +146,9 @@ def keep_job(dry_run: DryRunSettings, launch: Main, nodes: Callable[[], Sequence
                 if any([node.revive() for node in others]):  # it has said why
                     launcher.process.send_signal(signal.SIGUSR1)
                 if breaks_hosts:
-                    _repair_hosts(HostRecords(folder))
+                    records = HostRecords(folder)
+                    for host in [h for h, record in records.all.items() if record.excluded_by == "hardware"]:
+                        records.write(host, excluded_by="", reason="")  # it is repaired
                 if why := watch.look():
                     report(folder, Stall(why))
                     launcher.process.send_signal(signal.SIGINT)
@@ -208,9 +201,3 @@ def _strike(dry_run: DryRunSettings, fault: AnyFault, launcher: Task) -> None:
     kills = kind in ("crash", *JOB_KINDS, *DEVICE_ERRORS)
     for replica in victims(fault, dry_run.shape) if kills else ():  # its leader may have left the file
         busy_file(dry_run.folder, replica).unlink(missing_ok=True)
-
-
-def _repair_hosts(records: HostRecords) -> None:
-    for host, record in list(records.all.items()):
-        if record.excluded_by == "hardware":
-            records.write(host, excluded_by="", reason="")

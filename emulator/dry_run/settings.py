@@ -96,6 +96,7 @@ class DryRunSettings:
         spread = spread_out(self.faults[given:], self.shape, until) if self.drawn else None
         return self.faults[:given] + spread if spread else None
 
+    @lru_cache(1)  # noqa: B019 (a process has one set of settings)
     def seating(self, fan_out: int) -> Seating:
         """Return the ranks of a replica that must run the fault-tolerance protocol: on nodes all, else
 
@@ -103,7 +104,13 @@ class DryRunSettings:
         - one representative of each group of equivalent ranks among the rest;
         - the parents of all these ranks in the replica's tree.
         """
-        return _seating(self, fan_out)
+        if self.nodes:
+            return Seating(range(self.ranks), fan_out)
+        shape = self.shape
+        alone = {*self.real_ranks, *(p for fault in self.faults for p in victims(fault, shape).values())}
+        cut_off = [fault.target().positions(shape) for fault in self.faults if is_shared(fault)]
+        colours = [(p if p in alone else None, *(p in hit for hit in cut_off)) for p in range(self.ranks)]
+        return Seating(classes(combined(self.ranks, colours), fan_out), fan_out)
 
     def placeholder_ranks(self, position: int, fan_out: int) -> list[int]:
         """Return the ranks without the program that the rank at ``position`` starts."""
@@ -121,11 +128,8 @@ class DryRunSettings:
     def heartbeat_s(self) -> float:
         """The interval at which ranks report to their parents. At a real job's second, that would take a
         third of the CPU time of thousands of placeholder ranks."""
-        return (
-            max(1.0, min(self.timeout_factor, self.shape.ranks // PLACEHOLDERS_PER_CORE))
-            if self.nodes
-            else 1.0
-        )
+        busy_cores = self.shape.ranks // PLACEHOLDERS_PER_CORE if self.nodes else 0
+        return max(1.0, min(self.timeout_factor, busy_cores))
 
     @property
     def timeout_factor(self) -> float:
@@ -221,15 +225,3 @@ def _unfolded_alone(old: DryRunSettings, groups: list[Sequence[int]]) -> DryRunS
     every = set(old.real_ranks).union(*groups)
     real = every if old.shape.replicas * len(every) <= MAX_PROCESSES else needed
     return replace(old, real_ranks=tuple(sorted(real)), unfold=tuple(sorted(needed)))
-
-
-@lru_cache(1)
-def _seating(dry_run: DryRunSettings, fan_out: int) -> Seating:
-    if dry_run.nodes:
-        return Seating(range(dry_run.ranks), fan_out)
-    shape = dry_run.shape
-    faults = dry_run.faults
-    alone = {*dry_run.real_ranks, *(p for fault in faults for p in victims(fault, shape).values())}
-    cut_off = [fault.target().positions(shape) for fault in faults if is_shared(fault)]
-    colours = [(p if p in alone else None, *(p in hit for hit in cut_off)) for p in range(dry_run.ranks)]
-    return Seating(classes(combined(dry_run.ranks, colours), fan_out), fan_out)

@@ -16,8 +16,7 @@ from ..gpu.models import allowance_bytes, format_bytes, model_name
 from ..gpu.timing.costs import costs_of
 from ..gpu.timing.prediction import Prediction
 from .faults import has_struck, missed_occasions
-from .memory_fit import Fit, judge, mock_error, needed_bytes, usages_in
-from .planning import Caveat
+from .memory_fit import Fit, fullest_shared, mock_error, needed_bytes, usages_in
 from .progress import OUTPUT
 from .report import (
     EXTENDED,
@@ -29,7 +28,6 @@ from .report import (
     Report,
     Sizes,
     Stall,
-    Stopped,
     Substitute,
     Unfold,
     Usage,
@@ -59,20 +57,6 @@ MAIN_SUBSTITUTES = {
     "sampler shares": "the other ranks' shares of the sampler",
     "batches of further shards": "the content of some batches (the loader is slow to build)",
 }
-
-
-def fit(dry_run: DryRunSettings, reports: Sequence[Report], failed: bool, trained: bool) -> Fit:
-    """Judge whether the program fits into its GPUs. ``trained`` says that two steps have run, so that the
-    peak of memory includes the optimizer's state."""
-    found = judge(dry_run, reports, failed, trained)
-    shared = _fullest_shared(dry_run, reports)
-    if shared is not None and needed_bytes(dry_run, shared) <= shared.capacity_bytes:  # else a problem
-        found = found._replace(warnings=(Caveat("shared_gpu", shared.sharing), *found.warnings))
-    if found.fits is None and failed and Stopped() in reports and not mock_error(reports):
-        why = "a signal such as SIGTERM stopped the dry run before its end"
-        remedy = "run it again, with more time or fewer steps"
-        return Fit(None, None, f"NOT KNOWN whether it fits: {why}; {remedy}")
-    return found
 
 
 def rank_counts(dry_run: DryRunSettings) -> dict[str, int]:
@@ -134,12 +118,12 @@ def figures(dry_run: DryRunSettings, reports: Sequence[Report]) -> Iterator[str]
         skipped = sum(usage.skipped for usage in usages)
         meaning = " as too large (--compute-mib), so losses and saved weights are fake" if skipped else ""
         yield f"GPU operations: {computed:,} computed on the CPU, {skipped:,} skipped{meaning}"
-    if sizes := largest_sizes(reports):
+    all_sizes = (report for report in reports if isinstance(report, Sizes))
+    if sizes := max(all_sizes, key=lambda each: each.state_bytes, default=None):
         gradients = format_bytes(sizes.gradient_bytes)
         state = format_bytes(sizes.state_bytes)
         how = "one element stood for each large tensor" if sizes.is_tracked else "they were sent in full"
         yield f"a rank has {gradients} of gradients and {state} of state; {how}"
-        yield f"a step's matmuls need {sizes.step_s:.2g} s at the GPU's peak rate"
 
 
 def memory_figures(reports: Sequence[Report]) -> Iterator[str]:
@@ -155,15 +139,11 @@ def memory_figures(reports: Sequence[Report]) -> Iterator[str]:
         reserved = format_bytes(_most_reserved(usages))
         allowance = format_bytes(allowance_bytes(most.communicators))
         yield f"peak reserved memory: {reserved}; allow {allowance} more for the CUDA context and NCCL"
-        if most.peak_by_purpose:
-            yield f"the peak holds: {', '.join(_purposes(most))}"
-
-
-def _purposes(usage: Usage) -> Iterator[str]:
-    parts = list(usage.peak_by_purpose.items())
-    yield from (f"{format_bytes(size)} {purpose}" for purpose, size in parts[:MAX_PURPOSES])
-    if rest := sum(size for _, size in parts[MAX_PURPOSES:]):
-        yield f"{format_bytes(rest)} other"
+        if purposes := list(most.peak_by_purpose.items()):
+            if rest := sum(size for _, size in purposes[MAX_PURPOSES:]):
+                purposes[MAX_PURPOSES:] = [("other", rest)]
+            named = (f"{format_bytes(size)} {purpose}" for purpose, size in purposes)
+            yield f"the peak holds: {', '.join(named)}"
 
 
 def _most_reserved(usages: Sequence[Usage]) -> int:
@@ -278,27 +258,6 @@ def as_json(
     return msgspec.json.format(msgspec.json.encode(content)) + b"\n"
 
 
-def _fullest_shared(dry_run: DryRunSettings, reports: Sequence[Report]) -> Usage | None:
-    shared = (usage for usage in usages_in(reports) if usage.sharing)
-    return max(shared, key=partial(needed_bytes, dry_run), default=None)
-
-
-def _no_room_for_context(dry_run: DryRunSettings, reports: Sequence[Report]) -> Iterator[str]:
-    """Yield a line if the tensors fit, but leave too little memory for the CUDA context and NCCL."""
-    limited = (u for u in usages_in(reports) if not (u.unlimited or u.refused_bytes or u.sharing))
-    most = max(limited, key=partial(needed_bytes, dry_run), default=None)
-    if most and needed_bytes(dry_run, most) > most.capacity_bytes:
-        yield (
-            f"{rank_name(most.rank)} allocates {format_bytes(most.peak_bytes)}, which leaves less than the "
-            f"{format_bytes(allowance_bytes(most.communicators))} that the CUDA context and NCCL need"
-        )
-
-
-def largest_sizes(reports: Sequence[Report]) -> Sizes | None:
-    sizes = (report for report in reports if isinstance(report, Sizes))
-    return max(sizes, key=lambda found: found.state_bytes, default=None)
-
-
 def _leaves_time_to_save(fault: AnyFault) -> bool:
     return kind_of(fault) == "all_replicas_raise" or (isinstance(fault, Notice) and fault.seconds >= SAVE_S)
 
@@ -322,10 +281,16 @@ def problems(dry_run: DryRunSettings, reports: Sequence[Report], failed: bool) -
     yield from (f"{rank_name(findings[0].rank)}: {text}" for text in texts[:MAX_FINDINGS])
     if more := len(findings) - len(texts[:MAX_FINDINGS]):
         yield f"and {more} more findings, {f'in {OUTPUT}' if dry_run.replicas else 'printed above'}"
-    shared = _fullest_shared(dry_run, reports)
+    shared = fullest_shared(dry_run, reports)
     if shared is not None and needed_bytes(dry_run, shared) > shared.capacity_bytes:
         yield f"the ranks that share a GPU do not fit into it: {shared.sharing}"
-    yield from _no_room_for_context(dry_run, reports)
+    limited = (u for u in usages_in(reports) if not (u.unlimited or u.refused_bytes or u.sharing))
+    most = max(limited, key=partial(needed_bytes, dry_run), default=None)
+    if most and needed_bytes(dry_run, most) > most.capacity_bytes:
+        yield (
+            f"{rank_name(most.rank)} allocates {format_bytes(most.peak_bytes)}, which leaves less than the "
+            f"{format_bytes(allowance_bytes(most.communicators))} that the CUDA context and NCCL need"
+        )
     if failed:
         first = next((report for report in reports if isinstance(report, RankFailure)), None)
         if error := mock_error(reports):

@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-import shlex
 import shutil
 import sys
 import textwrap
@@ -14,14 +13,13 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from emulator.dry_run import _story, step_time, summary
+from emulator.dry_run import _story, memory_fit, step_time, summary
 from emulator.dry_run._attempts import Attempts
 from emulator.dry_run._load_bounds import measured_load
 from emulator.dry_run._shared_gpus import shared_usages
 from emulator.dry_run._situations import reach_of
 from emulator.dry_run.faults import has_struck, missed_occasions, victims
 from emulator.dry_run.for_forecast import write_planning
-from emulator.dry_run.full_scale import write_emulation
 from emulator.dry_run.memory_fit import Fit, has_idle_optimizer, mock_error, usages_in
 from emulator.dry_run.progress import OUTPUT, PROGRESS
 from emulator.dry_run.report import (
@@ -74,21 +72,6 @@ class Checked(NamedTuple):
     untested: Sequence[str] = ()
 
 
-class Result(NamedTuple):
-    """The word that sums a dry run up, and the time that it took."""
-
-    outcome: str
-    seconds: float
-
-    def __str__(self) -> str:
-        return f"{self.outcome} {'in' if self.outcome == 'PASSED' else 'after'} {self.seconds:.0f} s"
-
-
-def check_writable(option: str, file: Path | None) -> None:
-    if file and (file.is_dir() or not file.absolute().parent.is_dir()):
-        raise ConfigError(f"{option} {file} cannot be written: name a file in a folder that exists")
-
-
 def announce(dry_run: DryRunSettings) -> None:
     """Say which job with replicas starts. A program without replicas speaks for itself."""
     if not dry_run.replicas:
@@ -127,7 +110,7 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         step = step_time.predict_step(dry_run.folder, timing, keep)
         is_disturbed = step is None and any(usage.disturbed_steps for usage in usages_in(reports))
         trained = step is not None or (is_disturbed and any(usage.steps > 1 for usage in usages_in(reports)))
-        fit = summary.fit(dry_run, reports, failed=status != OK, trained=trained)
+        fit = memory_fit.judge(dry_run, reports, failed=status != OK, trained=trained)
         problems += [fit.problem] if fit.problem else []
         if has_idle_optimizer(reports) and not (status or refusal or problems or checked.problems):
             refusal = IDLE
@@ -144,50 +127,34 @@ def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None
         if load := measured_load(dry_run):
             problems += load.problems()
             details += [load.headline(), *load.lines()]
-        result = Result(
-            _outcome(status, reports, refusal, [*problems, *checked.problems]), time.monotonic() - began_s
-        )
+        outcome = "FAILED" if status or problems or checked.problems else "PASSED"
+        if refusal or (status and mock_error(reports)):
+            outcome = "NOT TESTED"
+        elif status and Stopped() in reports and not (problems or checked.problems):
+            outcome = "STOPPED"
+        result = f"{outcome} {'in' if outcome == 'PASSED' else 'after'} {time.monotonic() - began_s:.0f} s"
         if dry_run.replicas and any(dry_run.folder.iterdir()):
             passed = status == OK and not (problems or checked.problems)
             write_planning(dry_run, reports, fit, step, checked.result if passed else None)
-            if dry_run.folded and checked.result and (sizes := summary.largest_sizes(reports)):
-                settings = shlex.quote(str(write_emulation(dry_run, sizes)))
-                details.append(f"to see what these faults cost in time: fthsdp emulate --config {settings}")
             answer += summary.memory_figures(reports) if fit.fits is False else ()
             if status != OK:
                 _show_last_errors(dry_run.folder)
             if checked.result or status != OK:  # or else the check was refused or interrupted
-                conclude(
-                    dry_run,
-                    reports,
-                    checked,
-                    result,
-                    fit,
-                    problems=problems,
-                    answer=answer,
-                    details=details,
-                )
+                _conclude_job(dry_run, reports, checked, result, fit, problems, answer, details)
         elif reports or refusal:
             lines = [*problems, "; ".join([f"{fit.subject}: {fit.verdict}", *fit.doubts]), *answer, *details]
-            _conclude_program(dry_run, reports, result, lines, keep)
+            is_clean = outcome == "PASSED" and not any(usage.sharing for usage in usages_in(reports))
+            _conclude_program(dry_run, reports, result + ": no mistake was found" * is_clean, lines, keep)
         else:
             for line in problems:
                 click.echo(f"{PREFIX}{one_line(line)}", err=True)
-    if result.outcome == "NOT TESTED":
+    if outcome == "NOT TESTED":
         status = NOT_TESTED
     problems += [*checked.problems, *checked.violations]
     status = status or (WRONG if problems else OK)
     for file in filter(None, (json_file, dry_run.folder / summary.FILE if keep else None)):
         file.write_bytes(summary.as_json(dry_run, reports, problems, status, step, fit, checked.result, load))
     return status
-
-
-def _outcome(status: int, reports: Sequence[Report], refusal: str, problems: Sequence[str]) -> str:
-    if refusal or (status and mock_error(reports)):
-        return "NOT TESTED"
-    if status and Stopped() in reports and not problems:
-        return "STOPPED"
-    return "FAILED" if status or problems else "PASSED"
 
 
 def check_job(dry_run: DryRunSettings, status: int) -> Checked:
@@ -198,7 +165,7 @@ def check_job(dry_run: DryRunSettings, status: int) -> Checked:
     (folder / REPORT).unlink(missing_ok=True)
     if status != OK and not (has_stalled and (folder / PROGRESS).exists()):
         return Checked()
-    if dry_run.command and summary.largest_sizes(reports) is None:  # a launcher has no command
+    if dry_run.command and not any(isinstance(each, Sizes) for each in reports):  # a launcher has no command
         raise ConfigError("the program ran no fthsdp Trainer: give it one, or leave --replicas out")
     click.echo("Checking the event logs", err=True)
     recogniser = Recogniser()
@@ -216,7 +183,10 @@ def check_job(dry_run: DryRunSettings, status: int) -> Checked:
     if dry_run.command and (rounds := verdict.result.evidence.unjudged_rounds):
         # All ranks ran on this host, which has not failed, so what their journals lack has not happened.
         problems.append(f"the check has failed: a rank has not logged its part in {rounds_text(rounds)}")
-    for replica in sorted(_must_return(dry_run).intersection(verdict.result.evidence.unreturned)):
+    # A save may outlast the last step, and so may its faults.
+    at_saves = (f for at, f in enumerate(dry_run.faults) if f.point in SAVE_POINTS and has_struck(folder, at))
+    must_return = dry_run.targets.difference(*(victims(fault, dry_run.shape) for fault in at_saves))
+    for replica in sorted(must_return.intersection(verdict.result.evidence.unreturned)):
         problems.append(
             f"replica {replica} never trained again; if the job ended first, move the fault earlier"
         )
@@ -225,16 +195,6 @@ def check_job(dry_run: DryRunSettings, status: int) -> Checked:
     untested = untested_gradients(evidence)
     result["caveats"] = [*result["caveats"], f"not tested: {untested}"]
     return Checked(result, problems, firsts, [] if firsts else gradient_lines(evidence), [untested])
-
-
-def _must_return(dry_run: DryRunSettings) -> set[int]:
-    """Return the replicas that must train again. A save may outlast the last step, and so may its faults."""
-    at_saves = (
-        fault
-        for index, fault in enumerate(dry_run.faults)
-        if fault.point in SAVE_POINTS and has_struck(dry_run.folder, index)
-    )
-    return dry_run.targets.difference(*(victims(fault, dry_run.shape) for fault in at_saves))
 
 
 def _missed(dry_run: DryRunSettings) -> Iterator[str]:
@@ -263,13 +223,12 @@ def _show_last_errors(folder: Path) -> None:
         click.echo("".join(last), err=True, nl=False)
 
 
-def conclude(
+def _conclude_job(
     dry_run: DryRunSettings,
     reports: Sequence[Report],
     checked: Checked,
-    result: Result,
+    result: str,
     fit: Fit,
-    *,
     problems: Sequence[str],
     answer: Sequence[str],
     details: Sequence[str],
@@ -295,7 +254,7 @@ def conclude(
 
     file = folder / REPORT
     parts = (
-        [str(result)],
+        [result],
         _story.event_lines(folder) or ["No fault was injected."],
         chart,
         _table(rows, sys.maxsize),
@@ -314,12 +273,10 @@ def conclude(
 
 
 def _conclude_program(
-    dry_run: DryRunSettings, reports: Sequence[Report], result: Result, lines: Sequence[str], keep: bool
+    dry_run: DryRunSettings, reports: Sequence[Report], first: str, lines: Sequence[str], keep: bool
 ) -> None:
     """Print the verdict on a program without replicas. With ``keep``, write the ``REPORT`` too."""
     file = dry_run.folder / REPORT
-    is_clean = result.outcome == "PASSED" and not any(usage.sharing for usage in usages_in(reports))
-    first = f"{result}: no mistake was found" if is_clean else str(result)
     last = summary.substitutes_line(dry_run, reports, has_report=keep)
     if keep:
         every = (first, *lines, *summary.parts(dry_run, reports))

@@ -15,6 +15,8 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.command_line import Amount, UserError
 from ftruntime.system.native import BuildError
 
+from ..cli import to_write
+
 MOCK_GPU = click.Option(
     ["--mock-gpu"],
     metavar="MODEL:N",
@@ -22,39 +24,37 @@ MOCK_GPU = click.Option(
     show_envvar=True,
     help="Do a dry run with N such mock GPUs on each node. The launcher and all nodes need it.",
 )
-SLOWDOWN = click.Option(
-    ["--slowdown"],
-    type=Amount(1, 1e6),
-    help="With --mock-gpu: factor for the job's timeouts. By default the ranks of a node for each core.",
-)
-CHOICES = (
-    click.Option(
-        ["--faults"], type=click.Path(path_type=Path), help="With --mock-gpu: a schedule of faults."
+PATH = click.Path(path_type=Path)
+
+
+def _option(names: str, text: str, **how: Any) -> click.Option:
+    return click.Option(names.split(), help=f"With --mock-gpu: {text}", **how)
+
+
+OF_LAUNCH = (
+    _option(
+        "--slowdown",
+        "factor for the job's timeouts. By default the ranks of a node for each core.",
+        type=Amount(1, 1e6),
     ),
-    click.Option(
-        ["--random-faults"], type=click.IntRange(1, 10_000), help="With --mock-gpu: inject N random faults."
-    ),
-    click.Option(
-        ["--seed"], default=0, help="With --mock-gpu: chooses the faults, and the ranks with the script."
-    ),
-    click.Option(
-        ["--unfold"],
+    _option("--faults", "a schedule of faults.", type=PATH),
+    _option("--random-faults", "inject N random faults.", type=click.IntRange(1, 10_000)),
+    _option("--seed", "chooses the faults, and the ranks with the script.", default=0),
+    _option(
+        "--unfold",
+        "also run your script on this rank.",
         type=click.IntRange(0),
         multiple=True,
         metavar="RANK",
-        help="With --mock-gpu: also run your script on this rank.",
     ),
-    click.Option(
-        ["--compute-mib"],
-        type=Amount(0, 1e6, min_open=True),
-        help="With --mock-gpu: skip the computation of larger tensors.",
+    _option("--compute-mib", "skip the computation of larger tensors.", type=Amount(0, 1e6, min_open=True)),
+    _option(
+        "--json json_file",
+        "write the summary there too, as JSON.",
+        type=PATH,
+        metavar="FILE",
+        callback=to_write,
     ),
-)
-JSON = click.Option(
-    ["--json", "json_file"],
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="With --mock-gpu: write the summary there too, as JSON.",
 )
 
 
@@ -84,13 +84,12 @@ def _extended(command: click.Command, run_dry: Callable[..., int], *options: cli
 def _launch_dry_run(gpus: str, slowdown: float | None, json_file: Path | None, **given: Any) -> int:
     from emulator.dry_run.hosts import Choices, LaunchOnHosts
     from emulator.dry_run.step_time import Timing
-    from emulator.dry_run.verdict import announce, carry_out, check_writable
+    from emulator.dry_run.verdict import announce, carry_out
     from emulator.gpu.models import model_name, parse_gpus
     from emulator.gpu.timing.costs import costs_of
     from faultinject import ScheduleError
 
     choices = Choices(*map(given.pop, Choices._fields))
-    check_writable("--json", json_file)
     try:
         launch = LaunchOnHosts(Options(**given), gpus, slowdown, choices)
     except ScheduleError as error:
@@ -116,5 +115,5 @@ def _node_dry_run(
     return run_mock_node(gpus, command, partial(real.run_node, at, token, job, interface, command, **site))
 
 
-launch = _extended(real.launch, _launch_dry_run, MOCK_GPU, SLOWDOWN, *CHOICES, JSON)
+launch = _extended(real.launch, _launch_dry_run, MOCK_GPU, *OF_LAUNCH)
 node = _extended(real.node, _node_dry_run, MOCK_GPU)

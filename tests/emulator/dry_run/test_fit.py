@@ -44,7 +44,7 @@ def test_a_host_needs_what_all_its_ranks_do(first_gib, others_gib, settings, nee
 
 
 def test_a_restarted_rank_counts_once_and_a_trainer_keeps_two_copies_of_its_state():
-    reports = [usage(0), usage(0), usage(1), Sizes(GIB, 50 * GIB, 1.0, is_tracked=True)]
+    reports = [usage(0), usage(0), usage(1), Sizes(GIB, 50 * GIB, is_tracked=True)]
     assert fit_of(reports, replicas=3).host.needed_bytes == 8 * 101 * GIB
 
 

@@ -72,7 +72,7 @@ def test_a_size_beyond_the_limit_of_the_control_group_is_refused(monkeypatch):
         ("launch --mock-gpu h100:4 --ranks 2 --ranks-per-node 2", "write h100:2"),
         ("launch --random-faults 2", "give --mock-gpu too"),
         ("launch --json summary.json", "give --mock-gpu too"),
-        ("launch --mock-gpu h100 --json no/summary.json", "cannot be written"),
+        ("launch --mock-gpu h100 --json no/summary.json", "there is no folder no"),
         ("launch --mock-gpu h100 --compute-mib nan", "nan is no number"),
         ("launch --slowdown 2", "give --mock-gpu too"),
         ("node 127.0.0.1:9 --mock-gpu gtx -- -m train", "there is no mock GPU 'gtx'"),

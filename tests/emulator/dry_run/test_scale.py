@@ -135,7 +135,7 @@ def test_a_terminal_keeps_one_line_for_each_fault_and_recovery(tmp_path, capsys,
 
 
 def test_a_stream_is_checked_by_the_content_of_its_batches():
-    from emulator.dry_run.fed_samples import StreamCheck
+    from emulator.dry_run._extra_loaders import ExtraLoaders, StreamCheck
     from ftruntime.driver.worker import Fed
     from ftruntime.train.feeds import Batch
     from ftruntime.train.feeds.iterated import IteratedFeed
@@ -144,7 +144,7 @@ def test_a_stream_is_checked_by_the_content_of_its_batches():
     feed = IteratedFeed(Sharded(lambda shard, shards: ([n] for n in range(shard, 99, shards)), 1))
     feed.configure(JobConfig(replicas=2, ranks_per_replica=1, samples_per_step=2), 1)
     found = []
-    check = StreamCheck(feed, 1, found.append)
+    check = StreamCheck(ExtraLoaders(feed), 1, found.append, pytest.fail)
     asked = Fed(0, [(1, 4, 1), (1, 5, 1)], is_stream=True)
     assert check(asked, [Batch([9], 1), Batch([11], 1)]) == asked and not found
     assert check(asked, [Batch([9], 1), Batch([9], 1)]) == Fed(0, asked.runs[:1], is_stream=True)
@@ -161,7 +161,7 @@ def test_a_stream_is_checked_by_the_content_of_its_batches():
     ],
 )
 def test_every_shard_is_opened_by_one_of_the_ranks_with_the_script(make, refusal, line):
-    from emulator.dry_run._shard_survey import survey
+    from emulator.dry_run._extra_loaders import ExtraLoaders, survey
     from emulator.dry_run.summary import shard_lines
     from ftruntime.train.feeds.iterated import IteratedFeed
     from ftruntime.train.feeds.shards import Sharded
@@ -169,12 +169,14 @@ def test_every_shard_is_opened_by_one_of_the_ranks_with_the_script(make, refusal
     feed = IteratedFeed(Sharded(lambda shard, shards: make(shard), 1))
     feed.configure(JobConfig(replicas=2, ranks_per_replica=160, samples_per_step=160), 160)
     found = []
-    assert line in next(shard_lines([survey(feed, index, 4, found.append) for index in range(4)]))
+    assert line in next(
+        shard_lines([survey(ExtraLoaders(feed), index, 4, found.append) for index in range(4)])
+    )
     assert refusal in "".join(found) and len(found) == bool(refusal)
 
 
-def slow_feed(monkeypatch, built, build_s=1.0):
-    """Return a feed of 320 shards, each of whose loaders takes ``build_s`` on a clock of its own."""
+def slow_loaders(monkeypatch, built, build_s=1.0):
+    """Return the loaders of 320 shards, each of which takes ``build_s`` on a clock of its own."""
     from emulator.dry_run import _extra_loaders
     from ftruntime.train.feeds.iterated import IteratedFeed
     from ftruntime.train.feeds.shards import Sharded
@@ -183,21 +185,20 @@ def slow_feed(monkeypatch, built, build_s=1.0):
     feed.configure(JobConfig(replicas=320, ranks_per_replica=1, samples_per_step=1), 1)
     built.clear()
     monkeypatch.setattr(_extra_loaders, "time", SimpleNamespace(monotonic=lambda: build_s * len(built)))
-    return feed, _extra_loaders.ExtraLoaders(feed)
+    return _extra_loaders.ExtraLoaders(feed)
 
 
 def test_all_extra_loaders_of_a_rank_share_one_limit_of_time(monkeypatch):
-    from emulator.dry_run._shard_survey import common_firsts, survey
-    from emulator.dry_run.fed_samples import StreamCheck
+    from emulator.dry_run._extra_loaders import StreamCheck, common_firsts, survey
     from ftruntime.driver.worker import Fed
     from ftruntime.train.feeds import Batch
 
     built, found, left_out = [], [], []
-    feed, loaders = slow_feed(monkeypatch, built)
-    firsts, is_whole = common_firsts(feed, loaders, 5)
+    loaders = slow_loaders(monkeypatch, built)
+    firsts, is_whole = common_firsts(loaders, 5)
     assert (sorted(firsts), is_whole) == ([13, 14, 15], False)
-    assert 319 in survey(feed, 3, 4, found.append, loaders).firsts and len(built) == 11
-    check = StreamCheck(feed, 1, found.append, loaders, lambda: left_out.append(True))
+    assert 319 in survey(loaders, 3, 4, found.append).firsts and len(built) == 11
+    check = StreamCheck(loaders, 1, found.append, lambda: left_out.append(True))
     asked = Fed(0, [(shard, 0, 1) for shard in range(40)], is_stream=True)
     assert check(asked, [Batch([shard], 1) for shard in range(40)]) == asked
     assert (len(built), len(left_out), found) == (31, 20, [])
@@ -206,14 +207,13 @@ def test_all_extra_loaders_of_a_rank_share_one_limit_of_time(monkeypatch):
 
 
 def test_a_loader_that_is_slower_than_the_limit_is_still_tried_at_the_last_shard(monkeypatch):
-    from emulator.dry_run._shard_survey import common_firsts, survey
-    from emulator.dry_run.fed_samples import StreamCheck
+    from emulator.dry_run._extra_loaders import StreamCheck, common_firsts, survey
 
     built = []
-    feed, loaders = slow_feed(monkeypatch, built, build_s=100)
-    StreamCheck(feed, 1, print, loaders).first_hash(0)
-    common_firsts(feed, loaders, 5)
-    survey(feed, 3, 4, print, loaders)
+    loaders = slow_loaders(monkeypatch, built, build_s=100)
+    StreamCheck(loaders, 1, print, print).read(0, 0)
+    common_firsts(loaders, 5)
+    survey(loaders, 3, 4, print)
     assert built == [0, 319]
 
 

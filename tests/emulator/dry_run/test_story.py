@@ -128,7 +128,7 @@ def test_validate_takes_a_dry_run_that_has_ended_well_only_if_its_check_passes(c
     monkeypatch.setattr(verdict, "check_job", check_job)
     (tmp_path / "journals").mkdir()
     (tmp_path / "journals/job.json").write_bytes(encode(JobConfig(replicas=2, ranks_per_replica=1)))
-    job = Ended(tmp_path, 0, [USAGE, Sizes(1 << 20, 3 << 20, 1.0, is_tracked=False)], replicas=2)
+    job = Ended(tmp_path, 0, [USAGE, Sizes(1 << 20, 3 << 20, is_tracked=False)], replicas=2)
     with contextlib.suppress(KeyboardInterrupt):
         carry_out(job, Timing(costs_of("h100"), 1.0, None, None), None, keep=False)
     if check == "passes":

@@ -18,8 +18,6 @@ from emulator.forecast.sizes import sizes
 from emulator.gpu.models import CONTEXT_BYTES, GIB, format_bytes
 from emulator.gpu.timing.commit import commit_seconds
 from emulator.gpu.timing.recording import STEP, SYNC_STREAM, read_recordings
-from emulator.virtual.config.settings import RunSettings
-from faultinject import load
 from faultinject.checker import check
 from fthsdp.cli import main
 from tests.emulator.dry_run.users_files import written
@@ -79,14 +77,14 @@ def case_a_folded_job_unfolds_the_rank_that_a_fault_hits():
             {"kind": "pause", "replica": 0, "step": 3, "point": "store.commit", "duration": 0.1},
         ],
     )  # fmt: skip
-    settings = RunSettings(**json.loads(Path("job/emulate.json").read_text()))
-    assert (settings.ranks, settings.bucket_mib, len(load(settings.faults).faults)) == (512, 33, 2)
+    planning = read_planning(Path("job"))
+    assert -(-planning.gradient_bytes // 2**20) == 33
     step = json.loads(Path("job/rehearsal.json").read_text())["step"]
     job = read_job(Path("job"))
     assert step["low_seconds"] < job.model.step_seconds == step["seconds"] < step["high_seconds"]
     assert step["busy_seconds"]["products"] > 0, "a whole step is timed, not one call of the optimizer"
     assert (job.cluster.gpus, sizes(job).gradients >> 20) == (512, 32)
-    assert abs(sizes(job).state / 2**30 - settings.state_gib) < 1e-6 and job.model.activations_gib > 0
+    assert abs(sizes(job).state - planning.state_bytes) / 2**30 < 1e-6 and job.model.activations_gib > 0
 
 
 def case_the_predicted_step_leaves_out_the_audit_of_each_tensor():
