@@ -507,7 +507,8 @@ class LaunchedJob:
         has_joined = view.head is not None or has_config(options.folder / "journals")
         has_joined |= bool(self._spec.begin_with)  # ranks with nothing to train may stay out of the store
         head = self._last_head(has_joined, succeeded)
-        self._reporter.say_goodput()
+        if goodput := self._reporter.lost_time.summary():
+            inform(goodput)
         status: dict[str, Any] = {}
         if head and (options.replicas > 1 or loses_steps(view, self._interruption, head)):
             with contextlib.suppress(Unreachable):

@@ -88,10 +88,6 @@ class Reporter:
             self.history.end_launch()
         self.history.store()
 
-    def say_goodput(self) -> None:
-        if summary := self.lost_time.summary():
-            inform(summary)
-
     def launch_ended(self, state: EndState, reason: str, head: Head | None = None) -> None:
         """Note how the launch has ended, at the last ``head`` if that was read. ``store_last`` writes it."""
         self.history.note_ending(Ending(state, reason, head.end.step if head else self.step))

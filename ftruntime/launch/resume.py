@@ -59,10 +59,8 @@ def begin_launch(
     leave_folder(records, has_succeeded=False)  # if the last launcher was killed
     if command:
         newest = newest_checkpoint(records, only_file="{folder}" not in text and "{step}" not in text)
-        resumes = (
-            shlex.join(resume_arguments(checked_words(text), newest.file, newest.updates)) if newest else ""
-        )
-        enter_folder(records, program_of(command, own_files(command)), resumes, is_default_folder)
+        resumes = resume_arguments(checked_words(text), newest.file, newest.updates) if newest else []
+        enter_folder(records, program_of(command, own_files(command)), shlex.join(resumes), is_default_folder)
 
 
 def judge_on_node(job: JobSpec, command: Sequence[str], resumes: Sequence[str]) -> None:

@@ -23,7 +23,8 @@ def full_disk(folder: Path) -> str:
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT) or _has_no_space(folder):
             what = "is over its quota" if error.errno == errno.EDQUOT else "is full"
-            return f"the disk {_mount_point(folder)}, which holds {folder}, {what}: free some space"
+            disk = next(filter(os.path.ismount, (folder.resolve(), *folder.resolve().parents)))
+            return f"the disk {disk}, which holds {folder}, {what}: free some space"
     return ""
 
 
@@ -33,8 +34,3 @@ def _has_no_space(folder: Path) -> bool:
         return shutil.disk_usage(folder).free < PROBE_BYTES
     except OSError:
         return False
-
-
-def _mount_point(folder: Path) -> Path:
-    path = folder.resolve()
-    return next(candidate for candidate in (path, *path.parents) if os.path.ismount(candidate))

@@ -75,10 +75,7 @@ def _human(happening: ObservedEvent) -> bytes:
     who = f"{happening.replica}/{happening.position} {restart_text(happening.incarnation)}"
     if happening.position < 0:  # a launcher's record that names no rank
         who = "job" if happening.replica < 0 else f"{happening.replica} {restart_text(happening.incarnation)}"
-    more = " ".join(f"{key}={_word(value)}" for key, value in happening.more.items())
+    words = {k: f'"{v}"' if isinstance(v, str) and " " in v else v for k, v in happening.more.items()}
+    more = " ".join(f"{key}={word}" for key, word in words.items())
     where = f"round {happening.round} step {happening.step}"
     return plain(f"{at} {who:<18} {where:<24} {happening.event:<12} {more}").rstrip().encode()
-
-
-def _word(value: object) -> str:
-    return f'"{value}"' if isinstance(value, str) and " " in value else str(value)

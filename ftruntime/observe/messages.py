@@ -34,14 +34,11 @@ def log_as(role: str) -> None:
     _role = role
 
 
-def _origin() -> str:
+def _log(level: int, line: str) -> None:
     replica, position = os.environ.get("FTHSDP_REPLICA"), os.environ.get("RANK")
     rank = f"replica {replica} rank {position}" if replica and position else ""
-    return f"fthsdp {_role or rank}".rstrip()
-
-
-def _log(level: int, line: str) -> None:
-    record = _logger.makeRecord("fthsdp", level, "", 0, plain(line), (), None, extra={"origin": _origin()})
+    origin = f"fthsdp {_role or rank}".rstrip()
+    record = _logger.makeRecord("fthsdp", level, "", 0, plain(line), (), None, extra={"origin": origin})
     if _logger.isEnabledFor(level):
         off_loop(lambda: _logger.handle(record), len(line))
     # ``dictConfig`` disables the loggers that it does not name, and launchers read the errors of their ranks.

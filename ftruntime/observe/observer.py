@@ -382,10 +382,8 @@ class Observer:
 
     def _unstage(self, effect: f.Unstage | f.InstallStaged) -> None:
         self._fetch, self._staged = "", set()
-
-    def _installed(self, effect: f.InstallStaged) -> None:
-        self._unstage(effect)
-        self._emit("installing", to_step=effect.step)
+        if isinstance(effect, f.InstallStaged):
+            self._emit("installing", to_step=effect.step)
 
 
 EVENTS: Final[dict[type[e.Event], Callable[[Observer, Any], object]]] = {
@@ -408,5 +406,5 @@ EFFECTS: Final[dict[type[f.Effect], Callable[[Observer, Any], object]]] = {
     f.Exit: Observer._exit,
     f.Stage: Observer._stage,
     f.Unstage: Observer._unstage,
-    f.InstallStaged: Observer._installed,
+    f.InstallStaged: Observer._unstage,
 }

@@ -19,9 +19,11 @@ from urllib.parse import parse_qs, urlsplit
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import is_whole_number
+from ftruntime.wire import Endpoint
 
 from .http_server import BoundedServer
 
+PAGES = files("ftruntime.observe") / "page"
 LOOPBACK = "127.0.0.1"
 MOST_CHANGES = 20_000  # older state changes are dropped
 MOST_READERS = 64
@@ -56,8 +58,8 @@ class LivePage:
 
     def __init__(self, where: str) -> None:
         host, port = address(where)
-        self.local = host == "localhost" or _loopback(host)
-        self.token = "" if self.local else secrets.token_urlsafe(24)
+        self.token = "" if _is_local(host) else secrets.token_urlsafe(24)
+        query = f"?token={self.token}" if self.token else ""
         self._news = Condition()
         self._frame: Frame = {}
         self._number = 0
@@ -68,10 +70,7 @@ class LivePage:
             self._server = _Server((host, port), self)
         except OSError as error:
             raise ConfigError(f"--serve {where}: {error.strerror or error}; choose another port") from None
-        shown = f"[{host}]" if ":" in host else host
-        self.url = f"http://{shown}:{self._server.server_address[1]}/" + (
-            f"?token={self.token}" if self.token else ""
-        )
+        self.url = f"http://{Endpoint(host, self._server.server_address[1])}/{query}"
         self._server.start()
 
     def __enter__(self) -> LivePage:
@@ -123,11 +122,11 @@ class LivePage:
             return self._number, self._frame if number else {**self._frame, "changes": list(self._changes)}
 
 
-def _loopback(host: str) -> bool:
+def _is_local(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
-        return False
+        return host == "localhost"
 
 
 class _Server(BoundedServer):
@@ -144,16 +143,14 @@ class _Handler(BaseHTTPRequestHandler):
         if not self._may(parse_qs(path.query).get("token", [""])[0]):
             self.send_error(HTTPStatus.FORBIDDEN, "The address lacks the token, or names another host")
         elif path.path == "/":
-            content = _html()
+            content = (PAGES / "live.html").read_bytes().replace(b"/* style */", style().encode())
             self._head("text/html; charset=utf-8", len(content))
             self.wfile.write(content)
         elif path.path == "/events" and page.readers < MOST_READERS:
             page.readers += 1
             self.server.admit(self.connection)
             try:
-                self._events(page)
-            except OSError:
-                pass  # the reader has gone
+                self._events(page)  # The server ignores the error of a reader that has gone.
             finally:
                 page.readers -= 1
         else:
@@ -164,8 +161,7 @@ class _Handler(BaseHTTPRequestHandler):
         page = self.server.page
         if page.token:
             return hmac.compare_digest(token.encode(), page.token.encode())
-        host = urlsplit(f"//{self.headers.get('Host', '')}").hostname or ""
-        return host == "localhost" or _loopback(host)
+        return _is_local(urlsplit(f"//{self.headers.get('Host', '')}").hostname or "")
 
     def _events(self, page: LivePage) -> None:
         self._head("text/event-stream")
@@ -191,9 +187,4 @@ class _Handler(BaseHTTPRequestHandler):
 
 def style() -> str:
     """Return the style sheet that all HTML pages of the project share."""
-    return files("ftruntime.observe").joinpath("page", "page.css").read_text(encoding="utf-8")
-
-
-def _html() -> bytes:
-    text = files("ftruntime.observe").joinpath("page", "live.html").read_text(encoding="utf-8")
-    return text.replace("/* style */", style()).encode()
+    return (PAGES / "page.css").read_text(encoding="utf-8")

@@ -125,11 +125,10 @@ def goodput(useful_s: float, lost: dict[str, float]) -> dict[str, Any]:
 def _update(leaders: Iterable[Report]) -> dict[str, Any] | None:
     """Return the step, loss and gradient norm of the latest update. For JSON, NaN and infinity become
     None."""
-    reporting = [report for report in leaders if report.update is not None]
-    newest = max(reporting, key=lambda report: (report.round, report.update), default=None)
-    if newest is None or newest.update is None:
+    updates = [(report.round, report.update) for report in leaders if report.update is not None]
+    if not updates:
         return None
-    step, loss, norm = newest.update
+    step, loss, norm = max(updates)[1]
     return {
         "step": step,
         "loss": loss if math.isfinite(loss) else None,
@@ -165,14 +164,10 @@ def _checkpoints(
 def _orders(head: Head) -> dict[str, Any]:
     """Describe the latest rollback, and the operator's pending commands to stop or to skip samples."""
     back = head.rollback
-    skips = head.steering.skips
-    rollback = None
-    if back is not None:
-        rollback = {"from_step": back.from_step, "to_step": back.to_step, "source": back.source}
     return {
-        "rollback": rollback,
+        "rollback": back and {"from_step": back.from_step, "to_step": back.to_step, "source": back.source},
         "stops_after": None if head.steering.goal is None else head.until,
-        "samples_to_skip": sample_count(ahead(head.plan.base.ledger, skips)),
+        "samples_to_skip": sample_count(ahead(head.plan.base.ledger, head.steering.skips)),
     }
 
 

@@ -147,10 +147,9 @@ def _failure_text(failure: Found) -> str:
     if "code" not in failure:
         return str(failure["cause"])
     facts = [f"{failure['code']} at step {failure['step']}"]
-    if failure["ranks"]:
-        facts.append(f"rank {hosts_text(list(map(str, failure['ranks'])), len(failure['ranks']))}")
-    if failure["hosts"]:
-        facts.append(f"host {hosts_text(failure['hosts'], len(failure['hosts']))}")
+    for what in ("rank", "host"):
+        if named := list(map(str, failure[f"{what}s"])):
+            facts.append(f"{what} {hosts_text(named, len(named))}")
     if limit := failure["limit"]:
         facts.append(
             f"limit {limit['seconds']:.0f} s" + (f" ({limit['setting']})" if limit["setting"] else "")

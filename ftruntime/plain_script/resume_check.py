@@ -212,10 +212,6 @@ def _say(line: str) -> None:
         os.write(2, os.fsencode(line + "\n"))
 
 
-def _trained(optimizer: Any) -> list[Any]:
-    return [one for group in optimizer.param_groups for one in group["params"] if one.requires_grad]
-
-
 def _is_binary(path: Path) -> bool:
     with path.open("rb") as file:
         return re.search(rb"^\x80|\0", file.read(4096)) is not None  # a pickle begins with 0x80
@@ -234,7 +230,7 @@ def _written_at(optimizer: Any, files: list[Path]) -> float:
 def _samples(optimizer: Any) -> Iterator[list[bytes]]:
     """Yield the first elements of a few trained parameters, in each precision that holds them exactly."""
     torch = sys.modules["torch"]
-    trained = _trained(optimizer)
+    trained = [one for group in optimizer.param_groups for one in group["params"] if one.requires_grad]
     for index in sorted({0, len(trained) // 2, len(trained) - 1}):
         tensor = trained[index].detach()
         tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor

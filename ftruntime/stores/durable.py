@@ -177,7 +177,4 @@ def _decoded(bodies: Iterable[bytes], path: Path) -> Iterator[Snapshot | LoggedR
             record = _decode(body)
         except msgspec.MsgspecError as error:
             raise DamagedLog(f"{path} is of another version: {error}; name another folder") from None
-        if isinstance(record, LoggedBatch):
-            yield from record.changes
-        else:
-            yield record
+        yield from record.changes if isinstance(record, LoggedBatch) else (record,)

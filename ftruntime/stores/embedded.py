@@ -8,6 +8,7 @@ its full time again, because renewals may have been missed.
 import resource
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 from ftruntime.observe import Board
@@ -39,14 +40,13 @@ Reply = StoreReply | Changed | RankEndpoints | CurrentState | StatusReply
 decode_requests = decoder(StoreRequest, Subscribe, Announce, Publish, StatusRequest)
 
 
+@dataclass(eq=False, slots=True)
 class _Guest:
     """One client's connection. ``of`` is the only rank whose endpoint it watches, or None for all ranks."""
 
-    __slots__ = ("connection", "kind", "of")
-
-    def __init__(self, connection: Connection, kind: str) -> None:
-        self.connection, self.kind = connection, kind
-        self.of: Address | None = None
+    connection: Connection
+    kind: str
+    of: Address | None = None
 
 
 Outbox = dict[_Guest, list[Frame]]  # in order, for each client

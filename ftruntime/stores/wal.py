@@ -19,9 +19,8 @@ FORMAT: Final = 1
 NAME: Final = b"FTWAL\0\0"  # the number of the format follows, in a byte
 MAGIC: Final = NAME + bytes([FORMAT])
 HEAD: Final = struct.Struct("<II")
-_PIECE_BYTES: Final = (
-    1 << 20
-)  # read at once; a longer record is verified first, since its length may be damaged
+# Read at once. A longer record is verified first, since its length may be damaged.
+_PIECE_BYTES: Final = 1 << 20
 
 
 class DamagedLog(ValueError):

@@ -25,7 +25,7 @@ class WatchDelivery:
         self._send = send
         self._announced: dict[Address, RankEndpoint] = {}
         self._stored: dict[Address, RankEndpoint] = {}  # as far as the watch has shown
-        self._leased: frozenset[MemberId] = frozenset()
+        self._leased: set[MemberId] = set()
 
     def announce(self, seat: RankEndpoint) -> None:
         self._announced[seat.replica, seat.position] = seat
@@ -50,10 +50,7 @@ class WatchDelivery:
 
     def _changed(self, change: store.Change) -> None:
         if isinstance(change, store.LeaseChanged):
-            if change.live:
-                self._leased |= {change.member}
-            else:
-                self._leased -= {change.member}
+            (self._leased.add if change.live else self._leased.discard)(change.member)
         if self._callbacks.change is not None:
             self._callbacks.change(change)
 

@@ -76,9 +76,7 @@ class JobProgress:
         self._tries = tries
         self._failed_starts = Counter[Replica]()  # in a row
         self._patience_s = patience_s
-        self._hook_errors: dict[
-            Replica, tuple[int, float]
-        ] = {}  # how many are open, and the time of the last
+        self._hook_errors: dict[Replica, tuple[int, float]] = {}  # how many are open, and the last time
         self._head: Head | None = None
         self._plans: dict[Replica, Plan] = {}  # the last one in which each replica trained
         self._down: dict[Replica, OpenFailure] = {}  # the replicas that have not trained since a failure

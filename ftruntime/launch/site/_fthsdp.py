@@ -51,9 +51,7 @@ class _PrivateLoader(SourceFileLoader):
 class _PrivateFinder:
     def find_spec(self, name: str, path: Sequence[str] | None, target: Any = None) -> ModuleSpec | None:
         if name == "ftruntime.train.job" and "torch" not in sys.modules and os.environ.get(HOOK):
-            importlib.import_module(
-                "torch"
-            )  # Or the hook would run in the middle of the module that it adapts.
+            importlib.import_module("torch")  # Or the hook would run amid the module that it adapts.
             return importlib.util.find_spec(name)
         if not name.startswith(PREFIX) or (spec := PathFinder.find_spec(name, path)) is None:
             return None

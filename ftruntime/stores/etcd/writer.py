@@ -50,12 +50,14 @@ class Writer:
 
     def cas(self, request: s.Cas) -> s.CasDone:
         """Compare and set the head. This takes one transaction if the expected head is cached already."""
+        key = self._keys.head.encode()
         if not self._fits(request):
-            self.known = self._learn(self._line.range(self._keys.head.encode()))
+            self.known = self._learn(self._line.range(key))
         while self._fits(request):
             lives = self._new_lives(request.head)
             then = [self._book.put_head(request.head), *self._fence(lives[:AT_ONCE])]
-            done = self._line.transact([self._stands()], then, [_range((self._keys.head.encode(), b""))])
+            unchanged = rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=self.known.revision)
+            done = self._line.transact([unchanged], then, [_range((key, b""))])
             if done.succeeded:
                 self.known = Known(done.header.revision, request.head)
                 for i in range(AT_ONCE, len(lives), AT_ONCE):  # after a large job has rebuilt its head
@@ -75,12 +77,6 @@ class Writer:
         if not found.kvs:
             return Known()
         return Known(found.kvs[0].mod_revision, self._book.written(found.kvs[0]).head)
-
-    def _stands(self) -> Any:
-        """Return an etcd transaction condition: the head is unchanged since this client last saw it."""
-        return rpc.Compare(
-            key=self._keys.head.encode(), target=rpc.Compare.MOD, mod_revision=self.known.revision
-        )
 
     def _new_lives(self, head: Head) -> list[MemberId]:
         before = {} if self.known.head is None else dict(enumerate(self.known.head.incarnations))
@@ -152,16 +148,13 @@ class Writer:
         A key there normally belongs to a later incarnation, which has replaced the writer. If the key was
         written without the job's token, it proves no such thing, and Unsealed is raised.
         """
-        done = self._line.transact([_none(keys) for keys in later], then, [_range(keys) for keys in later])
+        # A missing key has version 0.
+        empty = [rpc.Compare(key=a, range_end=b, target=rpc.Compare.VERSION, version=0) for a, b in later]
+        done = self._line.transact(empty, then, [_range(keys) for keys in later])
         for found in [] if done.succeeded else done.responses:
             for kv in found.response_range.kvs:
                 self._book.opened(kv)
         return done
-
-
-def _none(keys: tuple[bytes, bytes]) -> Any:
-    """Return the condition that no key in the range ``keys`` exists. A missing key has version 0."""
-    return rpc.Compare(key=keys[0], range_end=keys[1], target=rpc.Compare.VERSION, version=0)
 
 
 def _range(keys: tuple[bytes, bytes], **options: Any) -> Any:

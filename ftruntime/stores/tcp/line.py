@@ -16,9 +16,8 @@ def dial(host: str, port: int, seconds: float) -> Any:
     calls do. Discard the client after an error, because the reply may still arrive."""
     from torch.distributed import TCPStore  # late, since a launcher may never need torch
 
-    with socket.create_connection(
-        (host, port), seconds
-    ) as there:  # fail fast: TCPStore would retry and log at length
+    # Fail fast: TCPStore would retry and log at length.
+    with socket.create_connection((host, port), seconds) as there:
         host = there.getpeername()[0]  # of several addresses the one that answers
     disconnect_port_in_children(port)
     with bounded(port, DIAL_S, seconds):
