@@ -25,7 +25,7 @@ from .availability import (
     steps_per_rollback,
 )
 from .capacity import Check, at_most
-from .compare import Part, System, parts, systems, with_absence, with_commit
+from .compare import Part, System, parts, systems, with_commit
 from .data_and_pauses import behind_share, seek_at
 from .emulated import away_seconds, fatal_share, mtbf_seconds
 from .gpu_loss import GpuLossEstimate, shrunk_share
@@ -166,7 +166,6 @@ def answer(
     compared = _compared(job, emulated, lost)
     likely = [run for run in runs if not run.is_early]  # The others' kinds are judged by their chance.
     stall = _with_seek(job, _stall_check(job, [*likely, *bursts], kinds))
-    limits_stalls = applies(job, "longest_stall_seconds")
     trains = _effective_check(job, effective, lost, runs)
     best = with_best_storage(job)
     if not trains.ok and _effective_check(best, *_with_long_term_losses(best, runs, emulated), runs).ok:
@@ -174,12 +173,12 @@ def answer(
         trains = msgspec.structs.replace(trains, ok=True, mend=mend)
     accepted = [
         trains,
-        *([stall] if limits_stalls else []),
+        *([stall] if applies(job, "longest_stall_seconds") else []),
         *([_lost_steps_check(job, likely, bursts)] if applies(job, "lost_steps") else []),
         _safety_check(runs, drill, bursts, {kind.name: run for kind, run in zip(kinds, struck, strict=True)}),
     ]
     reasons = _reasons([*checks, *accepted])
-    planned = plan(job, effective, lost, compared, go=not reasons, longest_stall_s=stall.used * limits_stalls)
+    planned = plan(job, compared)
     return msgspec.structs.replace(
         refused(job, checks),
         go=not reasons,
@@ -236,44 +235,29 @@ def _effective(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_Kin
     Most losses are estimated per failure. The time lost to shrunk replicas is averaged over the runs instead,
     because it stems mostly from failures that happened before a run began.
     """
-    left = share_left(_with_undrawn(_failure_cost(job, runs), runs, kinds), mtbf_seconds(job))
+    left = share_left(_failure_cost(job, runs, kinds), mtbf_seconds(job))
     if not job.shrinks:
         return left
     shrunk = mean_share([run.lost[SHRUNK] for run in runs])
     if not all(run.lost[SHRUNK] and not run.is_early for run in runs):
         # Shortages are too rare for these runs to measure, and a failure that came early has added one.
         model = shrunk_share(job)
-        is_biased = any(run.is_early for run in runs)
-        shrunk = (
-            Spread(model, 0.0, model)
-            if is_biased
-            else Spread(shrunk.mean, shrunk.low, max(shrunk.high, model))
-        )
+        if any(run.is_early for run in runs):
+            shrunk = Spread(model, 0.0, model)
+        shrunk = msgspec.structs.replace(shrunk, high=max(shrunk.high, model))
     shares = (left.mean - shrunk.mean, left.low - shrunk.high, left.high - shrunk.low)
     return Spread(*(max(0.0, share) for share in shares))
 
 
-def _with_undrawn(cost: Spread, runs: Sequence[SeedResult], kinds: Sequence[_KindResult]) -> Spread:
-    """Widen the interval of a failure's ``cost`` by the kinds of failure that no run has drawn."""
+def _failure_cost(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_KindResult]) -> Spread:
+    """Return the seconds of training that a failure costs, with a confidence interval that also covers the
+    kinds of failure that no run has drawn."""
+    struck = [_struck(job, run) for run in runs]
+    lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
+    cost = each_costs(lost, struck) if sum(struck) else Spread(0.0, 0.0, 0.0)  # as after a violation at once
     undrawn = [kind for kind in kinds if not any(kind.name in run.kinds for run in runs)]
     more_s = sum(kind.share * (kind.cost_seconds - cost.high) for kind in undrawn)
     return msgspec.structs.replace(cost, high=cost.high + max(0.0, more_s))
-
-
-def _failure_cost(job: PlannedJob, runs: Sequence[SeedResult]) -> Spread:
-    """Return the seconds of training that a failure costs, with a confidence interval."""
-    struck = [_struck(job, run) for run in runs]
-    lost = [max(0.0, 1 - run.effective - run.lost.get(SHRUNK, 0.0)) * run.seconds for run in runs]
-    return each_costs(lost, struck) if sum(struck) else Spread(0.0, 0.0, 0.0)  # as after a violation at once
-
-
-def _lost(job: PlannedJob, runs: Sequence[SeedResult], effective: Spread) -> dict[str, float]:
-    """Return the share of time that is lost to each cause. With the training time they add up to 1."""
-    seconds = (sum(_struck(job, run) for run in runs) or 1) * mtbf_seconds(job)
-    lost = {name: sum(run.lost[name] * run.seconds for run in runs) / seconds for name in runs[0].lost}
-    if job.shrinks:
-        lost[SHRUNK] = max(0.0, 1 - effective.mean - (sum(lost.values()) - lost[SHRUNK]))
-    return lost
 
 
 def _with_long_term_losses(
@@ -281,14 +265,18 @@ def _with_long_term_losses(
 ) -> tuple[Spread, dict[str, float]]:
     """Return the effective training time and the time lost by cause, including causes that are not emulated,
     such as maintenance. Each such cause takes its share of the time that the previous ones have left."""
-    lost = _lost(job, runs, emulated)
+    struck = sum(_struck(job, run) for run in runs)
+    seconds = (struck or 1) * mtbf_seconds(job)
+    lost = {name: sum(run.lost[name] * run.seconds for run in runs) / seconds for name in runs[0].lost}
+    if job.shrinks:  # With the training time, the shares add up to 1.
+        lost[SHRUNK] = max(0.0, 1 - emulated.mean - (sum(lost.values()) - lost[SHRUNK]))
     losses = long_term_losses(job)
-    if ROLLBACKS in losses and (struck := sum(_struck(job, run) for run in runs)):
+    if ROLLBACKS in losses and struck:
         repeated_s = sum(run.rolled_back * run.step_seconds for run in runs)  # These are counted already.
         losses[ROLLBACKS] = max(0.0, losses[ROLLBACKS] - repeated_s / struck / mtbf_seconds(job))
     left = 1.0
     for name, share in losses.items():
-        lost = lost | {name: emulated.mean * left * share}
+        lost[name] = emulated.mean * left * share
         left *= 1 - share
     undrawn_steps = (expected_outages(job) - outages_in_plan(job)) * steps_per_rollback(job)
     least = left * max(0.0, 1 - undrawn_steps * job.model.step_seconds / 86_400 / job.plan.days)
@@ -301,8 +289,8 @@ def _compared(job: PlannedJob, emulated: Spread, lost: dict[str, float]) -> list
     losses = long_term_losses(job)
     absent = 1 - math.prod(1 - losses.get(name, 0.0) for name in (NO_SPARE, MAINTENANCE, EVALUATION))
     trains = emulated.mean - sum(lost.get(name, 0.0) for name in (ROLLBACKS, INITIAL_WEIGHTS, SEEKING))
-    found = systems(job, trains, lost[AWAY] + lost.get(SHRUNK, 0.0), mtbf_seconds(job))
-    return [with_commit(job, with_absence(system, absent)) for system in found]
+    missing = lost[AWAY] + lost.get(SHRUNK, 0.0)
+    return [with_commit(job, system) for system in systems(job, trains, missing, absent)]
 
 
 def _burst_lines(job: PlannedJob, bursts: Sequence[SeedResult]) -> list[str]:
@@ -389,14 +377,11 @@ def _effective_check(
     if effective.mean < least:
         (lever, *_) = _levers(lost)
         remedies.append(f"what helps most: {lever.what} (+{lever.gain:.1%})")
+    struck = sum(len(run.history.strikes) for run in runs)
+    sample = f"{effective.interval_text(form)}, from {struck:,} failure{'s' * (struck > 1)}"
+    why = f"{effective.mean:{form}} ({sample}); required: {least:{form}}"
     return Check(
-        name=TRAINING_TIME,
-        ok=effective.low >= least,
-        used=effective.low,
-        limit=least,
-        unit="share",
-        why=f"{_training_time_text(effective, runs, form)}; required: {least:{form}}",
-        mend="; ".join(remedies),
+        TRAINING_TIME, effective.low >= least, effective.low, least, "share", why, "; ".join(remedies)
     )
 
 
@@ -408,23 +393,14 @@ def _larger_sample(job: PlannedJob, seeds: int) -> str:
     return f"more seeds may settle it: set run.seeds to {4 * seeds}"
 
 
-def _training_time_text(effective: Spread, runs: Sequence[SeedResult], form: str) -> str:
-    """Return a sentence with the share of time spent training, and the number of failures behind it."""
-    struck = sum(len(run.history.strikes) for run in runs)
-    spread = f"{effective.low:{form}} to {effective.high:{form}}"
-    return f"{effective.mean:{form}} (95% CI {spread}, from {struck:,} failure{'s' * (struck > 1)})"
-
-
 def _stall_check(job: PlannedJob, runs: Sequence[SeedResult], kinds: Sequence[_KindResult]) -> Check:
     """Check the stalls of ``runs``, and those of all kinds of failure but the unlikely worst."""
     longest = max((run.longest_stall_seconds for run in runs), default=0.0)
     if job.layout.replicas == 1:  # also if a failure is unlikely
         longest = max(longest, away_seconds(job))
-    why = (
-        f"training paused for at most {longest:,.0f} s"
-        if longest
-        else "no failure that pauses training is likely"
-    )
+    why = f"training paused for at most {longest:,.0f} s"
+    if not longest:
+        why = "no failure that pauses training is likely"
     limit, days = job.accept.longest_stall_seconds, f"{job.plan.days:g} days"
     warning = ""
     if away_seconds(job) > limit:
@@ -466,13 +442,10 @@ def _stall_remedy(job: PlannedJob, seconds: float) -> str:
     if seconds < job.runtime.timeouts.get("close", Timeouts().close):
         return "a shorter runtime.timeouts.chunk finds what hangs sooner"
     left = job.layout.replicas - max((burst.replicas for burst in survey(job).worst), default=0)
+    remedy = "use more replicas" + (" or a lower layout.min_replicas" if job.min_replicas > 1 else "")
     if 0 < left < job.min_replicas:
-        return (
-            f"set layout.min_replicas to {left}, which the worst burst leaves, or raise accept.longest_stall"
-        )
-    if job.min_replicas == 1:
-        return "use more replicas, or raise accept.longest_stall"
-    return "use more replicas or a lower layout.min_replicas, or raise accept.longest_stall"
+        remedy = f"set layout.min_replicas to {left}, which the worst burst leaves"
+    return f"{remedy}, or raise accept.longest_stall"
 
 
 def _levers(lost: dict[str, float]) -> list[Lever]:

@@ -56,12 +56,11 @@ def hosts_in_repair(job: PlannedJob) -> float:
     return breaking * 3600 * job.failures.repair_hours / mtbf_seconds(job)
 
 
-def spares_needed(job: PlannedJob, rate: float = 1.0) -> int:
-    """Return the spare hosts that a job needs at ``rate`` times its failure rate: the mean number of hosts in
-    repair plus two standard deviations, or the peak of its log if that is higher."""
-    mean = rate * hosts_in_repair(job)
-    peak = survey(job).most_hosts_out if job.recorded else 0
-    return math.ceil(max(mean + 2 * math.sqrt(mean), rate * peak))
+def spares_needed(job: PlannedJob) -> int:
+    """Return the spare hosts that a job needs: the mean number of hosts in repair plus two standard
+    deviations, or the peak of its log if that is higher."""
+    mean = hosts_in_repair(job)
+    return math.ceil(max(mean + 2 * math.sqrt(mean), survey(job).most_hosts_out if job.recorded else 0))
 
 
 def spares_held(job: PlannedJob) -> int:

@@ -46,7 +46,7 @@ HOPELESS = 0.5  # of the accepted training time; with a quorum for less, no erro
 SPARE = 1.25  # margin of a suggested timeout over its minimum
 
 
-class Check(msgspec.Struct, frozen=True, kw_only=True):
+class Check(msgspec.Struct, frozen=True):
     """Holds one check: the job uses ``used`` of ``limit``. ``mend`` names the nearest setting that passes.
     A check that is ``ok`` and has a ``mend`` is a warning: it fails only by a default."""
 
@@ -75,10 +75,7 @@ def capacity(job: PlannedJob) -> list[Check]:
     """Return the checks of whether the job fits its machines, in the order of the report."""
     checks = (gpu_memory, host_memory, network, catch_up, store, storage, notice, timeouts)
     found = [each(job) for each in checks]
-    if not (tapped := tap(job)).ok:
-        found.append(tapped)
-    if not (enough := quorum(job)).ok:
-        found.append(enough)
+    found += [each for each in (tap(job), quorum(job)) if not each.ok]
     return found if job.layout.spare_hosts is None else [*found, spare_hosts(job)]
 
 
@@ -211,14 +208,12 @@ def _catch_up_remedy(job: PlannedJob) -> str:
     if used <= LONGEST_WINDOW and host_memory(wider, suggest=False).ok:
         return f"set {' and '.join(changes)}"
     fits = (most_held_steps(job) - 1) * job.model.step_seconds
+    if larger := _larger_replicas(job, catch_up):
+        return larger
     if fits <= 0:
-        return (
-            _larger_replicas(job, catch_up) or "use hosts with more memory, and let a replica hold more steps"
-        )
+        return "use hosts with more memory, and let a replica hold more steps"
     faster = math.ceil(job.cluster.host_gbps * fetch_seconds(job) / fits)
-    return (
-        _larger_replicas(job, catch_up) or f"set cluster.host_gbps to {faster}: a faster network of the hosts"
-    )
+    return f"set cluster.host_gbps to {faster}: a faster network of the hosts"
 
 
 def store(job: PlannedJob, suggest: bool = True) -> Check:
@@ -237,12 +232,9 @@ def storage(job: PlannedJob) -> Check:
     if not every:
         return at_most("checkpoint storage", 0.0, 0.0, "s", "no checkpoints are saved")
     used, limit = storage_seconds(job), every * job.model.step_seconds
-    why = (
-        f"{checkpoint_bytes(job) / 1e9:,.0f} GB take {used:,.1f} s to write, and are due every {limit:,.0f} s"
-    )
-    mend = (
-        f"set runtime.checkpoint_every to {math.ceil(used / job.model.step_seconds)} (or use faster storage)"
-    )
+    size_gb, steps = checkpoint_bytes(job) / 1e9, math.ceil(used / job.model.step_seconds)
+    why = f"{size_gb:,.0f} GB take {used:,.1f} s to write, and are due every {limit:,.0f} s"
+    mend = f"set runtime.checkpoint_every to {steps} (or use faster storage)"
     check = at_most("checkpoint storage", used, limit, "s", why, mend)
     return replace(check, ok=check.ok or storage_seconds(with_best_storage(job)) <= limit)
 

@@ -8,20 +8,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from emulator.forecast.recovery import (
-    BUGS_S,
-    CHECKPOINT_S,
-    COLLECTIVE_TIMEOUT_S,
-    STALL_S,
-    STEP_AGAIN_S,
-    published_share,
-    synchronous_share,
-)
-
 from ._commit import commit_share
 from .data_and_pauses import mean_seek
-from .emulated import away_seconds, fatal_share
+from .emulated import away_seconds, fatal_share, mtbf_seconds
 from .job import PlannedJob
+from .recovery import CHECKPOINT_S, STALL_S, published_share, synchronous_share
 from .seed import SeedResult
 from .sizes import storage_seconds
 
@@ -53,6 +44,8 @@ class Part(msgspec.Struct, frozen=True):
     test: str
 
 
+# Published parts of ``STALL_S``. The last is for two bugs, of about 45 s each.
+COLLECTIVE_TIMEOUT_S, STEP_AGAIN_S, BUGS_S = 60.0, 20.0, 90.0
 SAVINGS = "tests/emulator/forecast/test_savings.py"
 
 # What the stall of the published system is made of, this runtime's phases (emulator/virtual/README.md), why
@@ -95,12 +88,13 @@ def checkpoint_seconds(job: PlannedJob) -> float:
     return said if said is not None else max(CHECKPOINT_S, storage_seconds(job))
 
 
-def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> list[System]:
-    """Return each compared system's shares of time, before the losses to commits, maintenance and repairs.
+def systems(job: PlannedJob, effective: float, missing: float, absent: float) -> list[System]:
+    """Return each compared system's shares of time, before the loss to commits.
 
     effective, missing:  the emulated shares of the time that this runtime trains, and that replicas are away
-    gap:                 the seconds between two failures
+    absent:              the share of its training time that each system loses, as to maintenance
     """
+    gap = mtbf_seconds(job)
     away = _restart_seconds(job)
     synchronous = synchronous_of(job, gap)
     memory = synchronous_share(gap, away, 0.0, job.model.step_seconds)
@@ -121,13 +115,10 @@ def systems(job: PlannedJob, effective: float, missing: float, gap: float) -> li
         LIMIT: (1 - missing, 0.0, missing),
         OURS: (effective, 1 - effective - missing, missing),
     }
-    return [System(name, *shares[name], source) for name, source in sources.items()]
-
-
-def with_absence(system: System, share: float) -> System:
-    """Return ``system`` with ``share`` of its training time counted as downtime, as for maintenance."""
-    lost = system.effective * share
-    return msgspec.structs.replace(system, effective=system.effective - lost, away=system.away + lost)
+    return [
+        System(name, trains - trains * absent, stalled, down + trains * absent, sources[name])
+        for name, (trains, stalled, down) in shares.items()
+    ]
 
 
 def with_commit(job: PlannedJob, system: System) -> System:

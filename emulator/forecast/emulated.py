@@ -11,13 +11,12 @@ import math
 from collections import deque
 from collections.abc import Iterator
 from random import Random
-from typing import Any
 
 from msgspec.structs import replace
 
 import faultinject
 from emulator.forecast.recorded import gap_seconds, replayed, strike_seconds
-from emulator.forecast.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, recovery
+from emulator.forecast.recovery import FIRST_STEP_S, WARM_ALLOCATION_S, whole_restart_seconds
 from emulator.virtual.config.settings import RunSettings
 from emulator.virtual.job.hub import APPLY_S
 from faultinject import AnyFault
@@ -52,6 +51,7 @@ def settings_of(job: PlannedJob, seed: int) -> RunSettings:
     """Return the settings that emulate one seed of a job. Raises ConfigError if they cannot run."""
     runtime = job.runtime
     state = sizes(job).state / GIB
+    bucket_mib = max(1, math.ceil(traffic_bytes(job) / job.model.buckets / 2**20))
     settings = RunSettings(
         replicas=job.layout.replicas,
         ranks_per_replica=RANKS,
@@ -77,8 +77,18 @@ def settings_of(job: PlannedJob, seed: int) -> RunSettings:
         host_gbps=job.cluster.host_gbps / min(job.cluster.gpus_per_host, job.ranks_per_replica),
         hbm_gib=state + ROOM_GIB,
         fold=True,
-        overrides=_overrides(job),
-        **_last_bucket(job),
+        overrides={
+            **OF_A_TRAINER,  # with the next three, a Trainer's defaults on GPUs
+            "prove": True,
+            "served_rounds": 1,
+            "ftar": {"sums": "ftar"},
+            "timeouts": runtime.timeouts,
+            "catch_up": {"window": runtime.window},
+            "chain_limit": max(256, 2 * runtime.window),
+        },
+        buckets=1,  # The others are hidden behind the backward pass, which ``capacity.py`` checks.
+        bucket_mib=bucket_mib,
+        chunk_mib=math.ceil(bucket_mib / job.layout.replicas),
     )
     settings = (_shrinking(job, settings) if job.shrinks else settings).check()
     # The job's step includes the optimizer, whose time the emulator adds to ``step_seconds``.
@@ -109,27 +119,6 @@ def steps_of(job: PlannedJob) -> int:
     return max(2 * LEAD_STEPS, round(job.run.hours * 3600 / job.model.step_seconds))
 
 
-def _overrides(job: PlannedJob) -> dict[str, object]:
-    """Return the job's protocol settings, on top of a Trainer's defaults on GPUs."""
-    window = job.runtime.window
-    return {
-        **OF_A_TRAINER,
-        "prove": True,
-        "served_rounds": 1,
-        "ftar": {"sums": "ftar"},
-        "timeouts": job.runtime.timeouts,
-        "catch_up": {"window": window},
-        "chain_limit": max(256, 2 * window),
-    }
-
-
-def _last_bucket(job: PlannedJob) -> dict[str, Any]:
-    """Return settings that emulate only the last gradient bucket. The others are hidden behind the backward
-    pass, which ``capacity.py`` checks."""
-    mib = max(1, math.ceil(traffic_bytes(job) / job.model.buckets / 2**20))
-    return {"buckets": 1, "bucket_mib": mib, "chunk_mib": math.ceil(mib / job.layout.replicas)}
-
-
 def mtbf_seconds(job: PlannedJob) -> float:
     """Return the mean time between failures of the whole job. It comes from the failure log, scaled to the
     job's size. Without a log it is the job file's value, or else the published figure."""
@@ -146,9 +135,8 @@ def away_seconds(job: PlannedJob) -> float:
     The published restart times are for jobs of 16,384 GPUs and more. For any size, the default is at least
     the time to allocate hosts, set up communicators and run a first step.
     """
-    gpus = job.cluster.gpus
     parts = WARM_ALLOCATION_S + communicator_init_seconds(job.ranks_per_replica) + FIRST_STEP_S
-    return job.failures.restart_seconds or max(parts, recovery(gpus, cold=False).seconds)
+    return job.failures.restart_seconds or max(parts, whole_restart_seconds(job.cluster.gpus, cold=False))
 
 
 def faults_of(job: PlannedJob, seed: int) -> Iterator[Interruption]:

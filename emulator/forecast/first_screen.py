@@ -30,7 +30,7 @@ def headline(found: Answer) -> str:
         return f"{what}: nothing was emulated, since the job does not fit its machines or their failures"
     share, least = found.effective, job.accept.effective_training_time
     form = percent_format(share, least)
-    trains = f"goodput {share.mean:{form}} (95% CI {share.low:{form}} to {share.high:{form}})"
+    trains = f"goodput {share.mean:{form}} ({share.interval_text(form)})"
     if not found.go and share.low < least <= share.high:
         return f"{what}: the sample is too small to tell whether {least:{form}} is reached; {trains}"
     return f"{what}: {trains}"

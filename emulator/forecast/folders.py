@@ -140,11 +140,8 @@ def _warnings(folder: Folder, job: PlannedJob) -> Iterator[str]:
         if any(pause.every_steps is None for pause in planning.pauses):
             yield "a pause of unknown period is not counted; set evaluation.every_steps"
     is_known = folder.checkpoint_bytes or (planning and planning.model)
-    if (
-        not is_known
-        and folder.config.ranks_per_replica > 1
-        and job.source_of("model.parameters").kind != "typed"
-    ):
+    is_typed = job.source_of("model.parameters").kind == "typed"
+    if not (is_known or is_typed) and folder.config.ranks_per_replica > 1:
         yield f"{folder.path} does not show that the model is sharded, as assumed; set model.parameters"
 
 
@@ -179,7 +176,7 @@ def _settings(folder: Folder, replicas: int) -> Figures:
         "runtime.window": config.catch_up.window,
         "runtime.gradient_retention": config.gradient_retention,
         "runtime.batch": config.batch,
-        "runtime.microbatches": _microbatches(config),
+        "runtime.microbatches": max(1, config.samples_per_step // config.microbatch),
         "runtime.wire_dtype": config.ftar.wire_dtype,
         "runtime.slots": config.ftar.slots,
         "runtime.timeouts": {name: round(seconds / factor, 6) for name, seconds in timeouts.items()},
@@ -187,10 +184,6 @@ def _settings(folder: Folder, replicas: int) -> Figures:
     if replicas == config.replicas:
         values["layout.min_replicas"] = config.min_replicas
     return {key: Figure(value, _source(folder)) for key, value in values.items()}
-
-
-def _microbatches(config: JobConfig) -> int:
-    return max(1, config.samples_per_step // config.microbatch)
 
 
 def _in_steps(folder: Folder, step_s: float) -> Figures:
@@ -244,12 +237,8 @@ def _model_size(folder: Folder) -> Figures:
 def _sharding(folder: Folder, job: PlannedJob) -> Sharding:
     planning, ranks = folder.planning, folder.config.ranks_per_replica
     if planning is not None and planning.model is not None:
-        model = planning.model
-        return Sharding(
-            ranks,
-            model.state_bytes / max(1, planning.state_bytes),
-            model.parameters / _gradient_values(folder),
-        )
+        state_parts = planning.model.state_bytes / max(1, planning.state_bytes)
+        return Sharding(ranks, state_parts, planning.model.parameters / _gradient_values(folder))
     parts = min(ranks, max(1, job.model.parameters / _gradient_values(folder)))
     return Sharding(ranks, parts, parts)
 

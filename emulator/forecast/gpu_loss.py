@@ -154,7 +154,7 @@ class Model:
         self._layouts = [WHOLE] * settings.replicas
         self._shares = [(settings.samples_per_step, 1.0)] * settings.replicas  # samples, speed
         self._back_at = [0.0] * settings.replicas
-        self._waiting: list[int] = []
+        self._waiting: dict[int, None] = {}  # for hosts, the longest first
         self._events: list[tuple[float, int]] = []  # a heap of (time, number of the failure or -1)
         self._speed = lru_cache(maxsize=1024)(self._job_speed)
 
@@ -207,11 +207,8 @@ class Model:
         for replica in list(self._waiting):
             self._restart(replica, now)
         for replica, layout in enumerate(self._layouts):
-            if (
-                layout.missing
-                and self._back_at[replica] <= now
-                and self._pool.should_grow(replica, layout, now)
-            ):
+            is_shrunk = layout.missing and self._back_at[replica] <= now
+            if is_shrunk and self._pool.should_grow(replica, layout, now):
                 if sum(at <= now for at in self._back_at) > self._config.min_replicas:
                     self._restart(replica, now)
 
@@ -219,11 +216,9 @@ class Model:
         layout = self._pool.allocate(replica, now)
         if layout is None:
             self._back_at[replica] = math.inf
-            if replica not in self._waiting:
-                self._waiting.append(replica)
+            self._waiting[replica] = None
             return
-        if replica in self._waiting:
-            self._waiting.remove(replica)
+        self._waiting.pop(replica, None)
         away_s = self._restart_s if layout == self._layouts[replica] else self._reshard_s
         self._layouts[replica], self._shares[replica] = layout, (layout.samples(self._config), layout.speed)
         self._back_at[replica] = now + delay_s + away_s if now else 0.0  # at 0, the job starts like this

@@ -1,15 +1,12 @@
 """A run's history, derived from its event log: each replica's states, the faults, and the stalls."""
 
-from typing import Any
-
 import msgspec
 
 from emulator.virtual.results.lost_time import Stalls, Timeline
+from faultinject.checker import Entry
 from ftruntime.observe.stalls import TOLERANCE
 
 TRAINING, CATCHING_UP, DOWN = "training", "catching up", "down"
-
-Entry = Any  # [kind, seconds, ...fields]
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
@@ -76,8 +73,10 @@ class Watcher:
             self._turn(entry[2], CATCHING_UP, now)
         elif kind in ("crash", "exit"):
             self._turn(entry[2], DOWN, now)
-        elif kind == "fault":
-            self._struck(entry[2], now)
+        elif kind == "fault" and (fault := entry[2]).get("cause"):
+            place = next((fault[name] for name in ("rank", "host", "rack") if fault.get(name)), None)
+            replica = place[0] if place else fault.get("replica")
+            self._strikes.append(Strike(now, -1 if replica is None else replica, fault["cause"]))
 
     def _turn(self, replica: int, state: str, now: float) -> None:
         before, since = self._since.setdefault(replica, (CATCHING_UP, 0.0))
@@ -90,12 +89,6 @@ class Watcher:
             self._catch_ups.append(now - since)
         self._spans.append(Span(replica, before, since, now))
         self._since[replica] = (state, now)
-
-    def _struck(self, fault: dict[str, Any], now: float) -> None:
-        place = next((fault[name] for name in ("rank", "host", "rack") if fault.get(name)), None)
-        replica = place[0] if place else fault.get("replica", -1)
-        if fault.get("cause"):
-            self._strikes.append(Strike(now, -1 if replica is None else replica, fault["cause"]))
 
     def finish(self, step_s: float = 0.0) -> tuple[History, Stalls]:
         """Return the history, and the lost time by phase. ``step_s`` is an undisturbed step's time."""

@@ -352,6 +352,12 @@ class PlannedJob(Section, frozen=True, kw_only=True):
         return self.sources.get(path, Source("default"))
 
     @property
+    def sections(self) -> dict[str, Section]:
+        return {
+            name: part for name, part in msgspec.structs.asdict(self).items() if isinstance(part, Section)
+        }
+
+    @property
     def ranks_per_replica(self) -> int:
         return self.layout.ranks_per_replica or self.cluster.gpus // self.layout.replicas
 

@@ -23,7 +23,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_RANKS
 
 from .folders import Figures, figures_of, open_folder, with_seen
-from .job import DERIVED, MONTH_HOURS, PlannedJob, Section, Source
+from .job import DERIVED, MONTH_HOURS, PlannedJob, Source
 from .quantities import SHARES, amount, full_name, kind_of
 from .record import log_sources, repair_times
 from .yaml_text import KeyPath, Lines, file_text, parsed
@@ -47,19 +47,14 @@ _RANGES = {
     "window": (1, 1 << 16),
 }
 _PLACE = re.compile(r" - at `\$\.?(.*)`$")
-# Numbers for which that range begins at 0.
+# Numbers for which that range begins at 0, as it does for those whose default is 0.
 _FROM_ZERO = (
     "checkpoint_every",
     "spare_hosts",
-    "offenders",
-    "bursts",
     "offender_share",
     "attention_share",
     "activations_gib",
     "extra_power",
-    "storage_price",
-    "seek_seconds",
-    "duration_seconds",
 )
 
 
@@ -207,23 +202,16 @@ def _known(values: dict[str, Any], kind: type[msgspec.Struct], place: KeyPath, l
             del values[key]
             key, inner, lines[*place, full] = full, (*place, full), lines.get(inner, 0)
             values[key] = value
-        if isinstance(value, str) and _numeric(hints.get(key)):
+        hint = hints.get(key)
+        if isinstance(value, str) and {int, float} & {hint, *get_args(hint)}:
             values[key] = _amount(key, value, inner, lines)
         if key not in hints or key in DERIVED:
             remedy = choose(str(key), [name for name in hints if name not in DERIVED])
             raise _at(lines, inner, f"{'.'.join(inner)} is no setting; {remedy}")
-        if (
-            isinstance(hints[key], type)
-            and issubclass(hints[key], msgspec.Struct)
-            and isinstance(value, dict)
-        ):
-            _known(value, hints[key], inner, lines)
+        if isinstance(hint, type) and issubclass(hint, msgspec.Struct) and isinstance(value, dict):
+            _known(value, hint, inner, lines)
         elif key == "timeouts" and isinstance(value, dict):
             _known_timeouts(value, inner, lines)
-
-
-def _numeric(hint: Any) -> bool:
-    return bool({int, float} & {hint, *get_args(hint)})
 
 
 def _amount(key: str, text: str, place: KeyPath, lines: Lines) -> Any:
@@ -254,15 +242,13 @@ def _misfit(values: Any, message: str) -> tuple[KeyPath, str]:
     if missing:
         return place, f"{'.'.join((*place, missing[1]))} is missing; write it"
     value = values
+    kind: Any = PlannedJob
     for key in place:
         value = value.get(key) if isinstance(value, dict) else None
+        kind = get_type_hints(kind).get(key) if hasattr(kind, "__struct_fields__") else None
+    remedy = f"write {' or '.join(get_args(kind))}" if get_origin(kind) is Literal else _expected(what, place)
     if place[-1:] == ("trace_causes",):
-        return (
-            place,
-            f"failures.trace_causes {shown(value)} does not fit: the effects are {', '.join(EFFECTS)}",
-        )
-    choices = _choices(place)
-    remedy = f"write {' or '.join(choices)}" if choices else _expected(what, place)
+        remedy = f"the effects are {', '.join(EFFECTS)}"
     return place, f"{'.'.join(place)} {shown(value)} does not fit: {remedy}"
 
 
@@ -281,19 +267,10 @@ def _expected(what: str, place: KeyPath) -> str:
     return "write a date, as 2027-03-01" if "RFC3339" in what else what.replace("`", "").lower()
 
 
-def _choices(place: KeyPath) -> tuple[str, ...]:
-    """Return the values that the key at ``place`` allows if its type is a Literal, and else ()."""
-    kind: Any = PlannedJob
-    for key in place:
-        kind = get_type_hints(kind).get(key) if hasattr(kind, "__struct_fields__") else None
-    return get_args(kind) if get_origin(kind) is Literal else ()
-
-
 def _complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
     """Yield the key and a complaint for each number out of range, and each contradiction between settings."""
-    for section in job.__struct_fields__:
-        if isinstance(getattr(job, section), Section):
-            yield from _out_of_range(section, getattr(job, section))
+    for name, section in job.sections.items():
+        yield from _out_of_range(name, section)
     for key, value in job.runtime.timeouts.items():
         if not 0 < value < 1e9:
             yield f"runtime.timeouts.{key}", f"{value:g} does not fit; write seconds, more than 0"
@@ -316,11 +293,11 @@ def _complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
 
 
 def _out_of_range(name: str, section: msgspec.Struct) -> Iterator[tuple[str, str]]:
-    for key in section.__struct_fields__:
-        value, place = getattr(section, key), f"{name}.{key}"
+    for field in msgspec.structs.fields(section):
+        key, value, place = field.name, getattr(section, field.name), f"{name}.{field.name}"
         if isinstance(value, bool) or not isinstance(value, int | float):
             continue
-        least, most = _RANGES.get(key, (0, _RANGE[1]) if key in _FROM_ZERO else _RANGE)
+        least, most = _RANGES.get(key, (0, _RANGE[1]) if key in _FROM_ZERO or field.default == 0 else _RANGE)
         said = f"{value:g}" if isinstance(value, float) else shown(value)
         if not (value > 0 if least else value >= 0) or value == math.inf:
             yield place, f"{said} does not fit; write a number, {'more than 0' if least else '0 or more'}"

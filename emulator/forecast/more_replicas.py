@@ -20,7 +20,7 @@ def more_replicas(job: PlannedJob) -> str:
     """Return a sentence on the best split into replicas of whole hosts, or "" if the job has several."""
     if job.layout.replicas > 1:
         return ""
-    gpus = job.ranks_per_replica
+    gpus, step_s = job.ranks_per_replica, job.model.step_seconds
     whole = changed(job, "cluster.gpus", gpus)
     hosts, rest = divmod(gpus, job.cluster.gpus_per_host)
     splits = [changed(whole, "layout.replicas", n) for n in SPLITS if not rest and hosts % n == 0]
@@ -30,12 +30,12 @@ def more_replicas(job: PlannedJob) -> str:
             "the model or its gradients need more memory or network" if splits else "the hosts do not divide"
         )
         return f"none of {SPLITS[0]} to {SPLITS[-1]} fit, because {why}"
-    best = min(fitting, key=lambda one: _failures_cost(one) + _all_reduce_cost(one))
+    best = min(fitting, key=lambda one: _failures_cost(one) + exposed_seconds(one) / step_s)
     saved = _failures_cost(job) - _failures_cost(best)
-    longer_commit = (commit_seconds(best.layout.replicas) - commit_seconds(1)) / job.model.step_seconds
-    cost = _all_reduce_cost(best) + longer_commit
+    longer_commit = (commit_seconds(best.layout.replicas) - commit_seconds(1)) / step_s
+    cost = exposed_seconds(best) / step_s + longer_commit
     gain = saved - cost
-    unhidden = saved - longer_commit - ftar_seconds(best) / best.model.step_seconds
+    unhidden = saved - longer_commit - ftar_seconds(best) / step_s
     found = (
         f"{best.layout.replicas} replicas of {best.ranks_per_replica:,} GPUs would change the training time "
         f"by about {100 * gain:+.2f} points, net of {100 * cost:.2f} for the all-reduce and a longer commit "
@@ -60,8 +60,3 @@ def _failures_cost(job: PlannedJob) -> float:
     losses = long_term_losses(job)
     of_storage = losses.get(ROLLBACKS, 0.0) + losses.get(INITIAL_WEIGHTS, 0.0)
     return min(1.0, each_s / mtbf_seconds(job) + of_storage)
-
-
-def _all_reduce_cost(job: PlannedJob) -> float:
-    """Return the share of a step that waits for the all-reduce."""
-    return exposed_seconds(job) / job.model.step_seconds

@@ -37,7 +37,7 @@ class Mover(msgspec.Struct, frozen=True):
     goodput: float
 
 
-class LateFailure(msgspec.Struct, frozen=True, kw_only=True):
+class LateFailure(msgspec.Struct, frozen=True):
     """Describes a mean failure on ``day`` of training.
 
     lost_seconds:  the time of the whole job that it costs, with the seek
@@ -91,13 +91,7 @@ def _late_failure(job: PlannedJob, lost: Mapping[str, float]) -> LateFailure:
     day = min(LATE_DAY, job.plan.days)
     seek = seek_at(job, job.planned_steps * day / job.plan.days)
     usual_s = (failures_share(lost) - lost.get(SEEKING, 0.0)) * mtbf_seconds(job)
-    return LateFailure(
-        day=day,
-        lost_seconds=usual_s + seek.lost_seconds,
-        seek_steps=round(seek.steps),
-        seek_seconds=seek.seconds,
-        seek_stalls=seek.stalls,
-    )
+    return LateFailure(day, usual_s + seek.lost_seconds, round(seek.steps), seek.seconds, seek.stalls)
 
 
 def _movers(job: PlannedJob, goodput: float, lost: Mapping[str, float], days: float) -> Iterator[Mover]:

@@ -83,8 +83,12 @@ def amount(key: str, text: str) -> float | int | None:
     match = _AMOUNT.fullmatch(text.strip())
     if not match:
         return None
-    value, unit, kind = _number(match[1]), match[2], kind_of(key)
-    if value is None:
+    number, unit, kind = match[1], match[2], kind_of(key)
+    if re.fullmatch(r"[+-]?\d{1,3}([,_' ]\d{3})+(\.\d+)?", number):
+        number = re.sub("[,_' ]", "", number)  # between thousands
+    try:
+        value = float(number)
+    except ValueError:
         return None
     if unit:
         units = kind.units
@@ -93,14 +97,3 @@ def amount(key: str, text: str) -> float | int | None:
             raise ConfigError(f"{unit} is no unit of {kind.name}; write it as {kind.example}")
         value = value * known / kind.bare
     return int(value) if value.is_integer() else value
-
-
-def _number(text: str) -> float | None:
-    """Parse a number that may have commas, spaces or underscores between its thousands."""
-    grouped = re.fullmatch(r"([+-]?\d{1,3})((?:[,_' ]\d{3})+)(\.\d+)?", text)
-    if grouped:
-        text = grouped[1] + re.sub(r"\D", "", grouped[2]) + (grouped[3] or "")
-    try:
-        return float(text)
-    except ValueError:
-        return None

@@ -56,16 +56,9 @@ def measure_log(entries: Sequence[Entry]) -> MeasuredRun:
     step_seconds = fmean(steps) if steps else 0.0
     # A replica that is ready waits half a step for the next plan. The emulator adds that by itself.
     restarts = [max(seconds / 2, seconds - step_seconds / 2) for seconds in outages.seconds]
-    return MeasuredRun(
-        seconds=sum(
-            gap.seconds for gap in gaps if not any(gap.begin <= at < gap.end for at in outages.stops)
-        ),
-        steps=len(steps),
-        step_seconds=step_seconds,
-        failures=len(outages.failed),
-        restarts=len(restarts),
-        restart_seconds=fmean(restarts) if restarts else 0.0,
-    )
+    seconds = sum(gap.seconds for gap in gaps if not any(gap.begin <= at < gap.end for at in outages.stops))
+    restart_seconds = fmean(restarts) if restarts else 0.0
+    return MeasuredRun(seconds, len(steps), step_seconds, len(outages.failed), len(restarts), restart_seconds)
 
 
 class _Outages:
@@ -88,17 +81,14 @@ class _Outages:
         kind, now, *fields = entry
         if kind == "register" and fields[0] in self._training:
             self.failed.add((fields[0], self._training[fields[0]]))
-        self._time_outage(kind, now, *fields)
-        self._find_stop(kind, now, *fields)
-
-    def _time_outage(self, kind: str, now: float, *fields: Any) -> None:
-        if kind in ("crash", "exit") and self._training.get(fields[0]) == fields[1]:
+        elif kind in ("crash", "exit") and self._training.get(fields[0]) == fields[1]:
             self._ended_at.setdefault(fields[0], now)
         elif kind == "head" and fields[6] is not None:
             for replica, incarnation in fields[6]["contributors"]:
                 if self._training.get(replica) != incarnation and replica in self._ended_at:
                     self.seconds.append(now - self._ended_at.pop(replica))
                 self._training[replica] = incarnation
+        self._find_stop(kind, now, *fields)
 
     def _find_stop(self, kind: str, now: float, *fields: Any) -> None:
         """Forget the replicas of a job that ends at its last step or on SIGTERM. It has not failed, and its

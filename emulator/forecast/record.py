@@ -132,11 +132,9 @@ def days_text(days: float) -> str:
 
 def duration_text(seconds: float) -> str:
     """Format a duration in the unit that suits it."""
-    for unit, size, least in (("days", 86_400, 3), ("h", 3600, 3), ("min", 60, 3)):
-        if seconds >= least * size:
-            return (
-                f"{seconds / size:,.0f} {unit}" if seconds >= 100 * size else f"{seconds / size:.3g} {unit}"
-            )
+    for unit, size in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if (count := seconds / size) >= 3:
+            return f"{count:,.0f} {unit}" if count >= 100 else f"{count:.3g} {unit}"
     return f"{seconds:.3g} s"
 
 

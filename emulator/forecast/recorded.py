@@ -34,9 +34,8 @@ BOOT_SECONDS = (150, 260)  # as for the cause "reboot" of the published table
 FLAP_SECONDS = (0.5, 30)
 FEWEST_OF_AN_OUTAGE = 4  # In a tiny cluster, fewer hosts fail together by chance.
 ROUNDING = 1e-9  # keeps a host at the edge of a window on the side where exact arithmetic puts it
-CHANCE_DEVIATIONS = (
-    4  # Of hundreds of windows with equally reliable hosts, hardly one exceeds the mean by more.
-)
+# Of hundreds of windows with equally reliable hosts, hardly one exceeds the mean by more.
+CHANCE_DEVIATIONS = 4
 
 
 class HotSpot(NamedTuple):
@@ -173,26 +172,21 @@ def placed(
     # Whole copies of the cluster, and a window of it for the rest of the job.
     widths = [min(1.0, size - copy) for copy in range(math.ceil(size * (1 - ROUNDING)))]
     site_wide = _site_wide(events, hosts / scale) if len(widths) > 1 else set()
-    parts = {width: _split(_in_windows(events, width), site_wide) for width in set(widths)}
+    strikes = {width: _in_windows(events, width) for width in set(widths)}
+    local = {width: [one for one in every if one.event not in site_wide] for width, every in strikes.items()}
+    shared = {width: [one for one in every if one.event in site_wide] for width, every in strikes.items()}
     turns = []
     for copy, width in enumerate(widths):
         period = _log_seconds(events) * len(_window_starts(events, width))
-        local, shared = parts[width]
         shift = period * rng.random() if copy else 0.0
-        turns.append(_turns(local, period, begin * speed + shift, copy))
-        turns.append(_turns(shared, period, begin * speed, copy))
+        turns.append(_turns(local[width], period, begin * speed + shift, copy))
+        turns.append(_turns(shared[width], period, begin * speed, copy))
     # A log that names few hosts leaves room between them, and the seed decides where in it they stand.
     room = [rng.random() / logged / width for width in widths]
     for at, copy, strike in heapq.merge(*turns, key=lambda turn: turn[:2]):
         place = copy + (strike.place + room[copy]) % 1 * widths[copy]
         host = int(hosts * place / size) % hosts
         yield round(at / speed, 3), divmod(host, hosts_per_replica), strike.event
-
-
-def _split(strikes: list[_Strike], site_wide: set[Event]) -> tuple[list[_Strike], list[_Strike]]:
-    """Split the failures in ``strikes`` into local ones, and site-wide outages that hit the whole job."""
-    local = [strike for strike in strikes if strike.event not in site_wide]
-    return local, [strike for strike in strikes if strike.event in site_wide]
 
 
 def replayed(

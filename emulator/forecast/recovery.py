@@ -5,9 +5,7 @@ project's runtime are emulated, never assumed. Source of all figures: second-han
 """
 
 import math
-from typing import NamedTuple
 
-from faultinject.errors import ScheduleError
 from faultinject.restart import communicator_init_seconds
 
 LARGEST = 98_304  # GPUs of the job that the parts were published for
@@ -19,44 +17,17 @@ CHECKPOINT_LOAD_S = 210.0
 # but the communicator's fits the four published totals (200, 300, 600, 900 s) within a tenth.
 GROWTH = 0.645
 
-COLLECTIVE_TIMEOUT_S = 60.0
 STALL_S = 180.0  # of all replicas, at one failure of FT-HSDP as published
-STEP_AGAIN_S = 20.0
-BUGS_S = 90.0  # two of the published system's, about 45 s each
 
 # Training stands still while a checkpoint is taken. With half a minute, Daly's formula gives the 90 % that
 # were published of 16,384 GPUs with 419 interruptions in 54 days (Llama 3).
 CHECKPOINT_S = 30.0
 
 
-class Recovery(NamedTuple):
-    """Holds the seconds that each consecutive phase of a whole job's restart takes."""
-
-    allocation: float
-    communicator_init: float
-    checkpoint_load: float
-    first_step: float
-
-    @property
-    def seconds(self) -> float:
-        """The duration of the whole recovery: the sum of its phases."""
-        return sum(self)
-
-
-def recovery(gpus: int, *, cold: bool) -> Recovery:
-    """Return how long a failure stops a synchronous job of ``gpus``. With ``cold``, it needs new hosts.
-
-    Raises ScheduleError for fewer GPUs than one.
-    """
-    if gpus < 1:
-        raise ScheduleError(f"gpus: {gpus} does not fit; give an integer, 1 or more")
-    share = (gpus / LARGEST) ** GROWTH
-    return Recovery(
-        allocation=share * (COLD_ALLOCATION_S if cold else WARM_ALLOCATION_S),
-        communicator_init=communicator_init_seconds(gpus),
-        checkpoint_load=share * CHECKPOINT_LOAD_S,
-        first_step=share * FIRST_STEP_S,
-    )
+def whole_restart_seconds(gpus: int, *, cold: bool) -> float:
+    """Return how long a failure stops a synchronous job of ``gpus``. With ``cold``, it needs new hosts."""
+    share, allocation_s = math.pow(gpus / LARGEST, GROWTH), COLD_ALLOCATION_S if cold else WARM_ALLOCATION_S
+    return communicator_init_seconds(gpus) + share * (allocation_s + CHECKPOINT_LOAD_S + FIRST_STEP_S)
 
 
 def synchronous_share(

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from datetime import date
-from importlib.resources import files
 from statistics import median
 from typing import Any, NamedTuple
 
@@ -77,7 +76,7 @@ def page(found: Answer, history: History | None, command: str, which_run: str = 
         tiles=_tiles(found),
         length=duration_text(history.seconds) if history else "",
         which_run=which_run,
-        gap=_gap(found.gap_seconds),
+        gap=duration_text(found.gap_seconds),
         amount=_amount,
         command=command,
     )
@@ -100,11 +99,12 @@ def rendered(
         return Markup(msgspec.json.encode(value).decode().replace("<", "\\u003c"))
 
     environment = jinja2.Environment(
-        autoescape=True, undefined=jinja2.StrictUndefined, loader=jinja2.FunctionLoader(_part)
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        loader=jinja2.PackageLoader("emulator.forecast", "page"),
     )
     return environment.get_template(name).render(
         css=Markup(style()),
-        script=Markup(_part("page.js")),
         plotly=Markup(get_plotlyjs()),
         summary=data(summary),
         specs=data(charts),
@@ -121,31 +121,15 @@ def _amount(value: float) -> str:
     return f"{value / 1e6:,.1f}\N{NO-BREAK SPACE}M" if value >= 1e6 else f"{value:,.0f}"
 
 
-def _gap(seconds: float) -> str:
-    minutes = seconds / 60
-    return f"{minutes:,.0f} minutes" if minutes < 180 else f"{minutes / 60:,.0f} hours"
-
-
-def _part(name: str) -> str:
-    return files(__package__).joinpath("page", name).read_text(encoding="utf-8")
-
-
 def _charts(found: Answer, history: History | None) -> dict[str, figures.Figure]:
     """Return the charts by the id of the element that each is drawn in."""
     if history is None:
         return {}
-    charts = {
-        "systems": figures.systems(found),
-        "waterfall": figures.waterfall(found),
-    }
+    charts = {"systems": figures.systems(found), "waterfall": figures.waterfall(found)}
     if _has_failure(history):
         charts["timeline"] = figures.timeline(history)
     if found.gpu_loss:
         charts["gpu_loss"] = figures.gpu_loss(found.gpu_loss)
-    if found.stalls:
-        charts["stalls"] = figures.durations(found.stalls, "length of the stall", "@lost")
-    if found.catch_ups:
-        charts["catch_ups"] = figures.durations(found.catch_ups, "length of the recovery", "@away")
     return charts
 
 
@@ -154,14 +138,17 @@ def _tiles(found: Answer) -> list[Tile]:
     gib = Tile(f"{memory.used:,.0f} of {found.job.cluster.hbm_gib:.0f}", "GiB of GPU memory")
     if found.effective is None:
         return [gib]
-    mean, low, high = found.effective.mean, found.effective.low, found.effective.high
     form = percent_format(found.effective, found.job.accept.effective_training_time)
     stalls = (check.used for check in found.acceptance if check.name == LONGEST_STALL)
     seen = [*found.stalls, *(kind.stall_seconds for kind in found.kinds)]
     longest = next(stalls, max([away_seconds(found.job), *seen]))  # one replica waits for its restart
     returns = Tile(f"{median(found.catch_ups or [0.0]) / 60:,.1f} min", "until a restarted replica trains")
     return [
-        Tile(f"{mean:{form}}", f"goodput; 95% CI {low:{form}} to {high:{form}}", "effective.mean"),
+        Tile(
+            f"{found.effective.mean:{form}}",
+            f"goodput; {found.effective.interval_text(form)}",
+            "effective.mean",
+        ),
         Tile(f"{longest:,.0f} s", "longest likely stall"),
         Tile(duration_text(found.gap_seconds), "between failures"),
         *([returns] if found.catch_ups else []),

@@ -19,7 +19,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.files import write_atomic
 
 from ..virtual.pool import RAY, in_order, process_pool
-from .job import PlannedJob
+from .job import Accept, Planned, PlannedJob, changed
 from .seed import GO_ON, SeedResult, emulated_steps, run_seed
 
 LOOK_S = 0.5  # polling interval for progress
@@ -42,15 +42,9 @@ class Task(NamedTuple):
     @property
     def name(self) -> str:
         """The cache key. It ignores the job's name, plan, thresholds and number of seeds."""
-        plain = msgspec.structs.replace(
-            self.job,
-            name="",
-            sources={},
-            plan=type(self.job.plan)(),
-            accept=type(self.job.accept)(),
-            run=msgspec.structs.replace(self.job.run, seeds=1),
-        )
-        text = msgspec.json.encode([_code(), msgspec.to_builtins(plain), self.seed])
+        job = changed(self.job, "run.seeds", 1)
+        plain = msgspec.structs.replace(job, name="", sources={}, plan=Planned(), accept=Accept())
+        text = msgspec.json.encode([_code(), plain, self.seed])
         return hashlib.blake2b(text, digest_size=10).hexdigest()
 
 
@@ -98,23 +92,19 @@ def carry_out(
 
     Raises PoolError, ConfigError, OSError. Ctrl-C ends the runs; those that are done are kept.
     """
-    found = {number: kept.get(task) for number, task in enumerate(tasks)}
-    missing = [number for number, result in found.items() if result is None]
-    done = sum(task.steps for task, result in zip(tasks, found.values(), strict=True) if result)
+    found = {number: result for number, task in enumerate(tasks) if (result := kept.get(task))}
+    done = sum(tasks[number].steps for number in found)
     on_progress(done)
-    somewhere = _in_cluster if engine == RAY else _here
-    for number, result in somewhere(
-        [tasks[n] for n in missing], jobs, lambda steps: on_progress(done + steps)
-    ):
-        found[missing[number]] = result
-        kept.put(tasks[missing[number]], result)
-    return [result for _, result in sorted(found.items()) if result is not None]
+    if missing := [number for number in range(len(tasks)) if number not in found]:
+        somewhere = _in_cluster if engine == RAY else _here
+        for n, result in somewhere([tasks[n] for n in missing], jobs, lambda more: on_progress(done + more)):
+            found[missing[n]] = result
+            kept.put(tasks[missing[n]], result)
+    return [found[number] for number in range(len(tasks))]
 
 
 def _here(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tuple[int, SeedResult]]:
     """Run ``tasks`` in processes on this machine, and yield the index and result of each as it ends."""
-    if not tasks:
-        return
     with tempfile.TemporaryDirectory(prefix="fthsdp-") as scratch:
         notes = [Path(scratch) / str(number) for number in range(len(tasks))]
         go_on = Path(scratch) / GO_ON
@@ -145,7 +135,7 @@ def _noted(note: Path) -> int:
 
 def _in_cluster(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tuple[int, SeedResult]]:
     steps, batches = 0, (range(n, n + 1) for n in range(len(tasks)))
-    for number, found in enumerate(in_order(_batch, tasks, batches, jobs, RAY) if tasks else ()):
+    for number, found in enumerate(in_order(_batch, tasks, batches, jobs, RAY)):
         steps += tasks[number].steps
         on_progress(steps)
         yield number, found

@@ -198,10 +198,14 @@ class _Run:
         start_s = min((span.begin for span in history.spans if span.state == TRAINING), default=0.0)
         seconds = history.seconds - min(start_s, START_STEPS * stalls.expected)
         stalls = dataclasses.replace(stalls, effective=min(1.0, stalls.effective * history.seconds / seconds))
+        lost = {phase: spent / seconds for phase, spent in stalls.lost.items()}
+        if self._job.shrinks:
+            lost[SHRUNK] = stalls.shrunk / seconds
+        lost[AWAY] = max(0.0, 1.0 - stalls.effective - sum(lost.values()))  # any unexplained rest
         return SeedResult(
             seed=self._seed,
             effective=stalls.effective,
-            lost=_shares(self._job, stalls, seconds),
+            lost=lost,
             seconds=seconds,
             steps=found["steps_committed"],
             step_seconds=stalls.expected,
@@ -212,12 +216,3 @@ class _Run:
             failures=self.failures,
             trace_hash=found["trace_hash"],
         )
-
-
-def _shares(job: PlannedJob, stalls: Stalls, seconds: float) -> dict[str, float]:
-    """Return the share of time lost to each cause. Any unexplained rest is attributed to absent replicas."""
-    lost = {phase: spent / seconds for phase, spent in stalls.lost.items()}
-    if job.shrinks:
-        lost[SHRUNK] = stalls.shrunk / seconds
-    away = 1.0 - stalls.effective - sum(lost.values())
-    return {**lost, AWAY: max(0.0, away)}

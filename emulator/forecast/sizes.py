@@ -165,8 +165,7 @@ def tap_seconds(job: PlannedJob) -> float:
     """Return how long one step's gradient sums take to reach a returning replica's host; 0 without a tap."""
     if job.runtime.catch_up != "tap":
         return 0.0
-    shared = ranks_on_host(job)
-    return shared * sizes(job).gradients / (job.cluster.host_gbps * 1e9 / 8)
+    return ranks_on_host(job) * sizes(job).gradients / (job.cluster.host_gbps * 1e9 / 8)
 
 
 def held_steps(job: PlannedJob) -> int:
@@ -195,8 +194,9 @@ def ftar_seconds(job: PlannedJob) -> float:
     tier = max(topology.tier((r, 0), ((r + 1) % replicas, 0)) for r in range(replicas))
     nic_s = link_bytes(job) * 8e-9 / network.nic_gbps * network.oversubscription ** max(0, tier - 1)
     gradients, buckets, slots = sizes(job).gradients, job.model.buckets, job.runtime.slots
+    uplink_s = uplink_bytes(job) * 8e-9 / job.cluster.uplink_gbps if job.cluster.uplink_gbps else 0.0
     # A link's time for a byte of float32 gradient, however few bytes travel for it.
-    byte_s = max(nic_s, uplink_seconds(job)) / (2 * (replicas - 1) / replicas * gradients)
+    byte_s = max(nic_s, uplink_s) / (2 * (replicas - 1) / replicas * gradients)
     latency_s = network.latency_s * network.latency_factors[tier]
     ftar = Ftar(chunk_bytes=chunk_bytes(job, gradients), slots=slots)
     return buckets * bucket_seconds(gradients / buckets, replicas, byte_s, latency_s, ftar)
@@ -232,11 +232,6 @@ def crossings(job: PlannedJob) -> Counter[int]:
 def uplink_bytes(job: PlannedJob) -> float:
     """Return how much the rings of all positions send out of the busiest building in a step."""
     return max(crossings(job).values(), default=0) * job.ranks_per_replica * link_bytes(job)
-
-
-def uplink_seconds(job: PlannedJob) -> float:
-    """Return how long a step's gradients occupy a building's link to the others; 0 if that has no limit."""
-    return uplink_bytes(job) * 8e-9 / job.cluster.uplink_gbps if job.cluster.uplink_gbps else 0.0
 
 
 def network_of(job: PlannedJob) -> NetworkConfig:

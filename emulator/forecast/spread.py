@@ -25,6 +25,9 @@ class Spread(msgspec.Struct, frozen=True):
     low: float
     high: float
 
+    def interval_text(self, form: str) -> str:
+        return f"95% CI {self.low:{form}} to {self.high:{form}}"
+
 
 def percent_format(share: Spread, threshold: float) -> str:
     """Return a format with enough digits to tell ``threshold`` from the ends of the interval, and the mean

@@ -1,5 +1,6 @@
 """Sweeps job settings: evaluates each combination as ``fthsdp validate`` does, and finds the best."""
 
+import math
 from collections.abc import Sequence
 from itertools import product
 from statistics import fmean
@@ -20,17 +21,7 @@ from .seed import SeedResult
 from .validate import answer_of, tasks_of
 
 MOST_POINTS = 10_000
-SECTIONS = (
-    "cluster",
-    "model",
-    "layout",
-    "data",
-    "evaluation",
-    "runtime",
-    "failures",
-    "checkpoints",
-    "accept",
-)
+FIXED = ("plan", "shrink", "run")  # sections that cannot be varied
 SCHEMA = 2  # as that of its answers
 
 Axis = tuple[str, tuple[Any, ...]]  # (place, values), as ("layout.replicas", (4, 8, 12))
@@ -71,7 +62,9 @@ def axis(job: PlannedJob, text: str) -> Axis:
 
 def _place(job: PlannedJob, name: str) -> str:
     """Return a setting's full path. ``name`` may lack the section, or be only the beginning of the key."""
-    every = [f"{s}.{key}" for s in SECTIONS for key in getattr(job, s).__struct_fields__]
+    every = [
+        f"{s}.{key}" for s, part in job.sections.items() if s not in FIXED for key in part.__struct_fields__
+    ]
     keys = [place.partition(".")[2] for place in every]
     for fits in (
         [place for place in every if place == name],
@@ -102,21 +95,13 @@ def _value(job: PlannedJob, place: str, text: str) -> Any:
     return value
 
 
-def combinations(job: PlannedJob, axes: Sequence[Axis]) -> list[tuple[tuple[Any, ...], PlannedJob]]:
-    """Return every combination of the axes' values, each with its job. Raises ConfigError."""
-    found = []
-    for values in product(*(values for _, values in axes)):
-        other = job
-        varied = dict(zip((place for place, _ in axes), values, strict=True))
-        # The number of replicas resets min_replicas and their size, so it must come first.
-        for place in sorted(varied, key=lambda place: place != "layout.replicas"):
-            other = changed(other, place, varied[place])
-        other = msgspec.structs.replace(other, sources=job.sources | dict.fromkeys(varied, Source("typed")))
-        check_job(other)
-        found.append((values, other))
-        if len(found) > MOST_POINTS:
-            raise ConfigError(f"more than {MOST_POINTS:,} combinations are too many; vary less")
-    return found
+def _varied(job: PlannedJob, values: dict[str, Any]) -> PlannedJob:
+    """Return ``job`` with these ``values`` of settings. Raises ConfigError."""
+    # The number of replicas resets min_replicas and their size, so it must come first.
+    for place in sorted(values, key=lambda place: place != "layout.replicas"):
+        job = changed(job, place, values[place])
+    check_job(job)
+    return msgspec.structs.replace(job, sources=job.sources | dict.fromkeys(values, Source("typed")))
 
 
 class Plan:
@@ -126,7 +111,10 @@ class Plan:
         self._job, self._axes = job, [place for place, _ in axes]
         self._points: list[tuple[tuple[Any, ...], PlannedJob, list[Check], int]] = []  # ..., number of tasks
         self.tasks: list[Task] = []
-        for values, other in combinations(job, axes):
+        if math.prod(len(values) for _, values in axes) > MOST_POINTS:
+            raise ConfigError(f"more than {MOST_POINTS:,} combinations are too many; vary less")
+        for values in product(*(values for _, values in axes)):
+            other = _varied(job, dict(zip(self._axes, values, strict=True)))
             checks = capacity(other)
             tasks = tasks_of(other, None) if all(check.ok for check in checks) else []
             self._points.append((values, other, checks, len(tasks)))
@@ -139,10 +127,8 @@ class Plan:
             found = answer_of(job, checks, left[:number]) if number else refused(job, checks)
             del left[:number]
             points.append(Point(values, found))
-        plain = msgspec.structs.replace(self._job, recorded=())
-        return Swept(
-            version=release(), axes=self._axes, points=points, best=_best(self._axes, points), job=plain
-        )
+        plain, best = msgspec.structs.replace(self._job, recorded=()), _best(self._axes, points)
+        return Swept(version=release(), axes=self._axes, points=points, best=best, job=plain)
 
 
 def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None:
@@ -155,15 +141,11 @@ def _best(axes: Sequence[str], points: Sequence[Point]) -> dict[str, Any] | None
     groups: dict[tuple[Any, ...], list[Answer]] = {}
     for point in points:
         groups.setdefault(tuple(point.values[number] for number in chosen), []).append(point.answer)
-    trains = {values: _trains(answers) for values, answers in groups.items()}
-    most = max(trains, key=lambda values: trains[values])
-    return dict(zip((axes[number] for number in chosen), most, strict=True)) if trains[most] >= 0 else None
-
-
-def _trains(answers: Sequence[Answer]) -> float:
-    """Score one setting by the mean effective training time of its validation results. Return -1 if a result
-    fails any acceptance check other than the one on training time."""
-    for each in answers:
-        if each.effective is None or not all(c.ok for c in each.acceptance if c.name != TRAINING_TIME):
-            return -1.0
-    return fmean(each.effective.mean for each in answers if each.effective is not None)
+    trains = {
+        values: fmean(each.effective.mean for each in answers if each.effective)
+        for values, answers in groups.items()
+        if all(a.effective and all(c.ok or c.name == TRAINING_TIME for c in a.acceptance) for a in answers)
+    }
+    if not trains:
+        return None
+    return dict(zip((axes[number] for number in chosen), max(trains, key=trains.__getitem__), strict=True))

@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING, Any
 
 from ._sooner import LONGEST_DAYS
+from .capacity import Check
 from .compare import OURS, SYNCHRONOUS
 from .figures import Figure, figure
 from .first_screen import DOES_NOT_PAY
@@ -29,7 +30,7 @@ def show(swept: Swept, console: Console) -> None:
         trains = f"{found.mean:.1%} ({found.low:.1%} to {found.high:.1%})" if found else "does not fit"
         mark = "go" if point.answer.go else "no-go"
         least = str(point.answer.job.min_replicas)
-        memory = f"{_memory(point):,.1f} GiB"
+        memory = f"{_memory(point).used:,.1f} GiB"
         table.add_row(*map(said, point.values), least, trains, _days(point), memory, mark)
     console.print(table)
     best = best_of(swept)
@@ -99,8 +100,8 @@ def _short(place: str) -> str:
     return place.partition(".")[2].replace("_", " ")
 
 
-def _memory(point: Point) -> float:
-    return next(check.used for check in point.answer.capacity if check.name == "GPU memory")
+def _memory(point: Point) -> Check:
+    return next(check for check in point.answer.capacity if check.name == "GPU memory")
 
 
 def _curves(swept: Swept, trains: bool) -> Figure:
@@ -115,9 +116,10 @@ def _curves(swept: Swept, trains: bool) -> Figure:
     ]
     across = {"title": {"text": _short(swept.axes[0])}, "type": "category", "showgrid": False}
     up: Figure = {"ticksuffix": " %"} if trains else {"ticksuffix": " GiB", "rangemode": "tozero"}
-    shapes = [] if trains else [_limit(swept)]
+    limit, line = _memory(swept.points[0]).limit, {"color": "@lost", "dash": "dot", "width": 1.5}
+    shape = {"type": "line", "xref": "paper", "x0": 0, "x1": 1, "y0": limit, "y1": limit, "line": line}
     return figure(data, 340 if trains else 240, xaxis=across, yaxis={**up, "automargin": True},
-                  showlegend=len(groups) > 1, shapes=shapes)  # fmt: skip
+                  showlegend=len(groups) > 1, shapes=[] if trains else [shape])  # fmt: skip
 
 
 def _curve(swept: Swept, others: tuple[Any, ...], points: list[Point], colour: str, trains: bool) -> Figure:
@@ -134,7 +136,7 @@ def _curve(swept: Swept, others: tuple[Any, ...], points: list[Point], colour: s
         "hovertemplate": "%{x}: %{y:.1f}<extra>" + name + "</extra>",
     }
     if not trains:
-        return {**curve, "y": [_memory(point) for point in points]}
+        return {**curve, "y": [_memory(point).used for point in points]}
     shares = [point.answer.effective for point in points]
     error = {
         "type": "data",
@@ -144,10 +146,3 @@ def _curve(swept: Swept, others: tuple[Any, ...], points: list[Point], colour: s
         "thickness": 1.5,
     }
     return {**curve, "y": [100 * share.mean if share else None for share in shares], "error_y": error}
-
-
-def _limit(swept: Swept) -> Figure:
-    """Return the chart's dotted line at the limit of GPU memory."""
-    limit = next(check.limit for check in swept.points[0].answer.capacity if check.name == "GPU memory")
-    line = {"color": "@lost", "dash": "dot", "width": 1.5}
-    return {"type": "line", "xref": "paper", "x0": 0, "x1": 1, "y0": limit, "y1": limit, "line": line}

@@ -1,6 +1,6 @@
 """Terminal output of a validation: a progress bar, then a short answer."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import date
 from typing import TYPE_CHECKING, TextIO
 
@@ -10,7 +10,6 @@ from emulator.virtual.runs.progress import Display
 from faultinject.verdict_tables import titled_table
 
 from .answer import Answer
-from .capacity import Check
 from .first_screen import decision, headline
 from .labels import label
 from .plan import Plan
@@ -65,14 +64,16 @@ def show(found: Answer, console: Console) -> None:
     for line in (_examined(found), *found.bursts):
         console.print(f"  {line}", soft_wrap=True, markup=False)
     console.print()
-    console.print(_assumptions(found))
-    console.print(_checks([*found.capacity, *found.acceptance]))
-    if found.systems:
-        console.print(_systems(found))
+    rows = [(a.name, a.value, label(a.source.kind), printable(a.source.note)) for a in found.assumptions]
+    console.print(_table("assumptions", ("figure", "value", "source", ""), rows))
+    checks = [  # The remedy for a failed check is in the verdict.
+        (label(each.name), each.verdict, f"{each.why}; {each.mend}" if each.ok and each.mend else each.why)
+        for each in (*found.capacity, *found.acceptance)
+    ]
+    console.print(_table("checks", ("check", "", "why"), checks))
     if found.plan:
-        console.print(_worse(found.plan))
-        for line in questions(found):
-            console.print(line, soft_wrap=True, markup=False)
+        console.print(_systems(found))
+        console.print("\n".join(plan_lines(found.plan)), soft_wrap=True, markup=False)
 
 
 def basis(found: Answer) -> str:
@@ -101,65 +102,34 @@ def _examined(found: Answer) -> str:
     return f"The forecast rests on {struck:,} emulated failure{'s' * (struck != 1)} in {hours}{kinds}."
 
 
-def questions(found: Answer) -> list[str]:
-    """Return the lines on the plan: days, lost GPU-hours, spare hosts, maintenance and buildings."""
-    plan = found.plan
-    if plan is None:
-        return []
+def plan_lines(plan: Plan) -> Iterator[str]:
     ours, synchronous = plan.bills[-1], plan.bills[0]
     other = f"with {label(synchronous.system)}"
-    costs = []
+    yield f"{plan.days:g} days of training take {ours.days:,.1f} days ({synchronous.days:,.1f} days {other})"
+    lost = f"{ours.gpu_hours_lost:,.0f} ({synchronous.gpu_hours_lost:,.0f} {other})"
+    yield f"GPU-hours not spent training, idle spares included: {lost}"
     if ours.cost is not None and synchronous.cost is not None:
-        costs = [f"cost in your currency: {ours.cost:,.0f} ({synchronous.cost:,.0f} {other})"]
-    return [
-        f"{plan.days:g} days of training take {ours.days:,.1f} days ({synchronous.days:,.1f} days {other})",
-        f"GPU-hours not spent training, idle spares included: {ours.gpu_hours_lost:,.0f} "
-        f"({synchronous.gpu_hours_lost:,.0f} {other})",
-        *costs,
-        f"spare hosts needed: {plan.spare_hosts:,}",
-        f"maintenance: {plan.maintenance}",
-        f"loss of a building: {plan.building}",
-        *([f"ring: {plan.ring}"] if plan.ring else []),
-        *([f"requests to an object store: {plan.requests}"] if plan.requests else []),
-    ]
+        yield f"cost in your currency: {ours.cost:,.0f} ({synchronous.cost:,.0f} {other})"
+    yield f"spare hosts needed: {plan.spare_hosts:,}"
+    yield f"loss of a building: {plan.building}"
+    if plan.ring:
+        yield f"ring: {plan.ring}"
 
 
-def _worse(plan: Plan) -> Table:
-    table = titled_table("if things are worse than the job file says")
-    for name in ("", "goodput", "95% CI from", ""):
-        table.add_column(name, justify="right" if name else "left")
-    for each in plan.worse:
-        table.add_row(each.what, f"{each.effective:.1%}", f"{each.low:.1%}", "go" if each.go else "no-go")
-    return table
-
-
-def _assumptions(found: Answer) -> Table:
+def _table(title: str, columns: Iterable[str], rows: Iterable[Iterable[str]]) -> Table:
     from rich.text import Text
 
-    table = titled_table("assumptions")
-    for name in ("figure", "value", "source", ""):
+    table = titled_table(title)
+    for name in columns:
         table.add_column(name)
-    for each in found.assumptions:
-        table.add_row(each.name, each.value, label(each.source.kind), Text(printable(each.source.note)))
-    return table
-
-
-def _checks(checks: Iterable[Check]) -> Table:
-    from rich.text import Text
-
-    table = titled_table("checks")
-    for name in ("check", "", "why"):
-        table.add_column(name)
-    for each in checks:
-        advice = f"; {each.mend}" if each.ok and each.mend else ""  # that of a failure is in the verdict
-        table.add_row(label(each.name), each.verdict, Text(each.why + advice))
+    for row in rows:
+        table.add_row(*map(Text, row))
     return table
 
 
 def _systems(found: Answer) -> Table:
-    table = titled_table("compared with other systems, under the same failures")
+    table = _table("compared with other systems, under the same failures", ["system"], ())
     table.pad_edge = False  # or it needs more than 80 columns
-    table.add_column("system")
     for name in ("goodput", "commit", "stalled", "replica down"):
         table.add_column(name, justify="right")
     for each in found.systems:

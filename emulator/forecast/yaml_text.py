@@ -1,5 +1,6 @@
 """Reads the YAML of a job file within bounds, and keeps the line of each key for messages."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -12,16 +13,7 @@ from ftruntime.system.files import decoded, read_input
 MOST_VALUES = 20_000
 MOST_DEPTH = 8
 # Below these keys YAML must not turn the text of a log, such as No or 007, into a truth value or a number.
-TEXT_KEYS = (
-    "name",
-    "start",
-    "trace",
-    "trace_columns",
-    "trace_keep",
-    "trace_drop",
-    "trace_ends",
-    "trace_causes",
-)
+TEXT_KEYS = re.compile(r"name|start|trace(_(columns|keep|drop|ends|causes))?")
 
 KeyPath = tuple[str, ...]
 Lines = dict[KeyPath, int]
@@ -85,7 +77,7 @@ class _Walk:
         elif node.id == "mapping":
             for key, value in node.value:
                 self._visit_pair(key, value, place)
-        elif set(place[:2]) & set(TEXT_KEYS) and not node.tag.endswith(":null"):
+        elif any(map(TEXT_KEYS.fullmatch, place[:2])) and not node.tag.endswith(":null"):
             node.tag = "tag:yaml.org,2002:str"
         elif ":" in node.value and node.tag.endswith((":int", ":float")):  # YAML reads 18:00 as 1080.
             what = f"{'.'.join(place)} {node.value} does not fit"

@@ -6,11 +6,11 @@ A column's *role* is what it holds: the time, host, cause, end, repair time or s
 from collections.abc import Sequence
 from functools import lru_cache
 
-from faultinject.errors import ScheduleError, shown
+from faultinject.errors import ScheduleError
 
 from ..cause_names import NEED_REPAIR, UNKNOWN, read_cause
 from .rows import Columns, Row, listed
-from .table import Cells, Table, column_list, places_of, plain
+from .table import Cells, Table, column_list, places_of, plain, required_places
 from .times import unit_in
 
 NOT_NAMED = "not named"
@@ -76,11 +76,8 @@ def _places(names: Sequence[str], role: str, columns: Columns) -> list[int]:
     if given is None:
         found = [places for name in USUAL[role] if (places := places_of(names, name))]
         return [places[0] for places in found] if role == "state" else next(iter(found), [])
-    for name in listed(given):
-        if not places_of(names, name):
-            key = f"failures.trace_columns.{role}"
-            raise ScheduleError(f"{key} names no column {shown(name)}; {column_list(names)}")
-    return [place for name in listed(given) for place in places_of(names, name)]
+    key = f"trace_columns.{role}"
+    return [place for name in listed(given) for place in required_places(names, name, key)]
 
 
 def rows_of(table: Table, places: Places) -> list[Row]:
@@ -93,16 +90,10 @@ def rows_of(table: Table, places: Places) -> list[Row]:
     for line, given in table.rows:
         cells = [*given, *[""] * (len(table.names) - len(given))]
         host = joined(cells, "host", "/")
-        row = Row(
-            line=line,
-            time=joined(cells, "time"),
-            host="" if host.lower() in _NO_HOST else host,
-            cause=_with_details(joined(cells, "cause", ", "), joined(cells, DETAILS, ", ")) or NOT_NAMED,
-            end=joined(cells, "end"),
-            repair=joined(cells, "repair"),
-            states=tuple(cells[place].strip() for place in places["state"]),
-        )
-        rows.append(row)
+        time, end, repair = (joined(cells, role) for role in ("time", "end", "repair"))
+        cause = _with_details(joined(cells, "cause", ", "), joined(cells, DETAILS, ", ")) or NOT_NAMED
+        states = tuple(cells[place].strip() for place in places["state"])
+        rows.append(Row(line, time, "" if host.lower() in _NO_HOST else host, cause, end, repair, states))
     return rows
 
 

@@ -1,6 +1,5 @@
-"""Reads node failures from Kubernetes events: ``kubectl get events -A -o json``, or its table."""
+"""Reads node failures from Kubernetes events: ``kubectl get events -A -o json``."""
 
-import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -31,8 +30,6 @@ REASONS = {
     "GPUUnhealthy": "faulty GPU compute",
     "NodeShutdown": "host maintenance",
 }
-_AGE = re.compile(r"(\d{1,9})([smhdy])")
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "y": 365 * 86_400}
 
 
 class _Object(msgspec.Struct):
@@ -77,36 +74,7 @@ def from_json(events: Sequence[Any]) -> Iterator[Row]:
         # An event is repeated while the node is away, so its first time is when the node failed.
         first = event.first_timestamp or event.deprecated_first_timestamp
         when = first or event.event_time or event.last_timestamp or ""
-        yield Row(number, when, host, _cause(event.reason or "", host, event.message or event.note))
-
-
-def _cause(reason: str, host: str, message: object = "") -> str:
-    if not host or reason not in REASONS:
-        return ""
-    return f"{reason}: {message}" if reason in ("XidError", "GPUUnhealthy") and message else REASONS[reason]
-
-
-def table_rows(text: str) -> list[Row] | None:
-    """Read the table that kubectl prints, whose ages become negative times. Return None for other text."""
-    lines = text.splitlines()
-    head = next(
-        (n for n, line in enumerate(lines[:5]) if re.search(r"\bLAST SEEN\b.*\bREASON\b.*\bOBJECT\b", line)),
-        None,
-    )
-    if head is None:
-        return None
-    starts = {match[0].strip(): match.start() for match in re.finditer(r"\S+(?: \S+)*", lines[head])}
-    if not {"LAST SEEN", "REASON", "OBJECT"} <= starts.keys():
-        return None
-    edges = [*sorted(starts.values()), None]
-    spans = {name: (at, edges[edges.index(at) + 1]) for name, at in starts.items()}
-    found = []
-    for number, line in enumerate(lines[head + 1 :], head + 2):
-        age, reason, thing = (line[slice(*spans[name])].strip() for name in ("LAST SEEN", "REASON", "OBJECT"))
-        kind, _, host = thing.partition("/")
-        seconds = sum(int(count) * _SECONDS[unit] for count, unit in _AGE.findall(age.partition("(")[0]))
-        if line.strip():
-            found.append(
-                Row(number, str(-seconds), host, _cause(reason, host if kind.lower() == "node" else ""))
-            )
-    return found
+        cause = REASONS.get(event.reason or "", "") if host else ""
+        if cause == "faulty GPU compute" and (message := event.message or event.note):
+            cause = f"{event.reason}: {message}"
+        yield Row(number, when, host, cause)

@@ -6,6 +6,8 @@ from datetime import UTC, datetime
 
 from faultinject.errors import ScheduleError, shown
 
+from .rows import Row
+
 LEAP_YEAR = 1972  # Dates without a year are put here, where February 29 exists and no date is shown.
 MOST_PREFIX = 300  # characters of a line before its message
 
@@ -25,17 +27,17 @@ def date_in(line: str, end: int, number: int, command: str) -> re.Match[str]:
     raise ScheduleError(f"line {number}: {shown(line)} has no date; save the log with {command}")
 
 
-def times_of(dates: Mapping[int, re.Match[str]], command: str) -> dict[int, str]:
-    """Return the ``dates`` by line number as text with a year. Raises ScheduleError."""
+def with_times(rows: list[Row], dates: Mapping[int, re.Match[str]], command: str) -> list[Row]:
+    """Give ``rows`` the ``dates`` of their lines, as text with a year. Raises ScheduleError."""
     yearless = {
         line: _in_leap_year(date[1], line, command) for line, date in dates.items() if date.re is _YEARLESS
     }
-    if not yearless:
-        return {line: date[0].replace(",", ".") for line, date in dates.items()}
-    if len(yearless) < len(dates):
+    if 0 < len(yearless) < len(dates):
         what = "its date has no year, and others have"
         raise ScheduleError(f"line {min(yearless)}: {what}; save all with {command}")
-    return {line: moment.isoformat() for line, moment in _with_years(yearless).items()}
+    times = {line: date[0].replace(",", ".") for line, date in dates.items()}
+    times |= {line: moment.isoformat() for line, moment in _with_years(yearless).items()}
+    return [row._replace(time=times.get(row.line, "")) for row in rows]
 
 
 def _in_leap_year(text: str, line: int, command: str) -> datetime:

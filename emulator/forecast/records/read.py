@@ -15,7 +15,7 @@ import msgspec
 from faultinject.errors import ScheduleError, shown
 from ftruntime.protocol.sizes import MOST_LINE_CHARACTERS
 
-from ..cause_names import EFFECTS, NEED_REPAIR, UNKNOWN, Effect, Reading, read_cause
+from ..cause_names import EFFECTS, NEED_REPAIR, UNKNOWN, Effect, read_cause
 from . import kernel_log, kubernetes, slurm, slurm_nodes
 from .columns import USUAL, find_columns, header_names, rows_of
 from .host_lists import EVERY_HOST, hosts_in
@@ -33,7 +33,7 @@ MOST_UNDATED = 0.05  # If a larger share of the failures has no time, the others
 NO_HINTS = Hints()
 _DMESG = re.compile(r"\s*\[(?: *\d+\.\d+\] |[A-Z][a-z]{2} )")
 FORMATS = (
-    "a table with a time, a host and a cause, the output of sacct, sacctmgr show event or kubectl, "
+    "a table with a time, a host and a cause, the output of sacct, sacctmgr show event or kubectl -o json, "
     "slurmctld.log, or a kernel log"
 )
 
@@ -141,8 +141,8 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
         raise ScheduleError(f"{path} has no failure in it; {remedy}")
     if len(kept) > MOST_EVENTS:
         raise ScheduleError(f"{path} has {len(kept):,} failures, and {MOST_EVENTS:,} can be used; keep fewer")
-    events = _numbered(kept, hints.cluster_hosts)
-    causes = _cause_counts(counts, readings)
+    events, first_s = _numbered(kept, hints.cluster_hosts), kept[0].seconds
+    causes = [CauseCount(cause, rows, *readings[cause]) for cause, rows in counts.most_common(MOST_CAUSES)]
     return events, Found(
         kind=log.kind,
         rows=len(log.rows) + row_filter.removed,
@@ -150,7 +150,7 @@ def read_record(path: Path, times: str = "", hints: Hints = NO_HINTS) -> tuple[t
         others=len(log.rows) - len(caused) + len(pairs.failures) - len(struck),
         undated=len(rows) - len(dated),
         repeated=len(struck) - len(kept) + pairs.merged,
-        first=_date(kept[0].seconds),
+        first=f"{datetime.fromtimestamp(first_s, UTC):%Y-%m-%d}" if 1e8 < first_s < 1e11 else "",
         days=events[-1].seconds / 86_400,
         hosts=len({event.host for event in events}),
         hostless=sum(not failure.host for failure in kept),
@@ -176,12 +176,13 @@ def _parse(text: str, hints: Hints, row_filter: RowFilter) -> _Log:
         return _from_table(table, hints, row_filter)
     if table := find_table(text, slurm.TABLE):
         return _Log("sacct", list(slurm.from_table(table.names, row_filter.table(table).rows)), {})
-    if (events := kubernetes.table_rows(text)) is not None:
-        return _Log("Kubernetes events", row_filter.rows(events), {"time": ["LAST SEEN (seconds)"]})
-    if kernel_log.is_kernel_log(text):
+    if kernel_log.XID.search(text):
         return _Log("kernel log", row_filter.rows(kernel_log.rows_of(text)), {})
     if slurm_nodes.is_log(text):
-        return _from_controller(slurm_nodes.log_rows(text), row_filter)
+        rows, out = _for_each_host(slurm_nodes.log_rows(text)), (slurm_nodes.OUT,)
+        # Only the failures are filtered, since a filter by cause would otherwise remove every return.
+        failures = row_filter.rows([row for row in rows if row.states == out])
+        return _Log(slurm_nodes.LOG, failures + [row for row in rows if row.states != out], {})
     if _DMESG.match(text) or " kernel: " in text[:10_000]:
         raise ScheduleError("this kernel log has no Xid line; name one that has")
     if any(word in slurm.STATES for word in re.split(r"[\s|,;]+", text.lstrip().partition("\n")[0])):
@@ -203,13 +204,6 @@ def _from_node_events(table: Table, hints: Hints, row_filter: RowFilter) -> _Log
         columns = msgspec.structs.replace(columns, repair="Duration")
     log = _from_table(table, msgspec.structs.replace(hints, columns=columns), row_filter)
     return _Log(slurm_nodes.EVENTS, list(slurm_nodes.event_rows(log.rows)), log.columns)
-
-
-def _from_controller(rows: list[Row], row_filter: RowFilter) -> _Log:
-    """Filter only the failures, since a filter by cause would otherwise remove every return."""
-    rows = _for_each_host(rows)
-    failures = row_filter.rows([row for row in rows if row.states == (slurm_nodes.OUT,)])
-    return _Log(slurm_nodes.LOG, failures + [row for row in rows if row.states != (slurm_nodes.OUT,)], {})
 
 
 def _from_objects(found: list[Any], hints: Hints, row_filter: RowFilter) -> _Log:
@@ -300,9 +294,7 @@ def _without_repeats(failures: Sequence[HostFailure]) -> list[HostFailure]:
     own repair time counts as a new failure, unless it is an exact copy of the host's previous one.
     """
     severity = list(EFFECTS).index
-    newest: dict[
-        str, tuple[int, float]
-    ] = {}  # For each host: the index in ``kept``, and its last row's time.
+    newest: dict[str, tuple[int, float]] = {}  # by host: its index in ``kept``, and its last row's time
     kept: list[HostFailure] = []
     for row in failures:
         index, last_seconds = newest.get(row.host, (-1, 0.0))
@@ -358,14 +350,6 @@ def _natural(name: str) -> list[tuple[int, str]]:
         *((int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", name)),
         (-2, name),
     ]
-
-
-def _date(seconds: float) -> str:
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d}" if 1e8 < seconds < 1e11 else ""
-
-
-def _cause_counts(counts: Counter[str], readings: dict[str, Reading]) -> list[CauseCount]:
-    return [CauseCount(cause, rows, *readings[cause]) for cause, rows in counts.most_common(MOST_CAUSES)]
 
 
 def _used_columns(log: _Log, pairs: Paired) -> dict[str, list[str]]:

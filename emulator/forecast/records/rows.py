@@ -1,14 +1,12 @@
 """The rows that every format of failure log is turned into, and the user's description of a log."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple, TypeAlias
 
 import msgspec
 
-from faultinject.errors import ScheduleError, shown
-
 from ..cause_names import Effect, matches
-from .table import Cells, Table, column_list, places_of
+from .table import Cells, Table, required_places
 
 MOST_CHARACTERS = 200  # A longer cause or host name is cut off.
 
@@ -63,11 +61,9 @@ def listed(value: OneOrMore) -> tuple[str, ...]:
 def printable(text: str) -> str:
     """Replace control characters, which could rewrite a terminal, and shorten the text."""
     text = text[:MOST_CHARACTERS]
-    return text.strip() if text.isprintable() else " ".join(_spaced(text).split())
-
-
-def _spaced(text: str) -> str:
-    return "".join(char if char.isprintable() else " " for char in text)
+    if text.isprintable():
+        return text.strip()
+    return " ".join("".join(char if char.isprintable() else " " for char in text).split())
 
 
 class RowFilter:
@@ -79,8 +75,10 @@ class RowFilter:
 
     def table(self, table: Table) -> Table:
         """Return the table without the unwanted rows. Raises ScheduleError for an unknown column."""
-        keep = _conditions(table.names, self._hints.keep, "trace_keep")
-        drop = _conditions(table.names, self._hints.drop, "trace_drop")
+        keep, drop = (
+            [(required_places(table.names, name, key), listed(values)) for name, values in given.items()]
+            for key, given in (("trace_keep", self._hints.keep), ("trace_drop", self._hints.drop))
+        )
 
         def rows() -> Iterator[tuple[int, Cells]]:
             for line, cells in table.rows:
@@ -95,15 +93,6 @@ class RowFilter:
         """Apply the user's filters to a non-tabular log, by the fields ``time``, ``host`` and ``cause``."""
         cells = ((number, row[1:4]) for number, row in enumerate(rows))
         return [rows[number] for number, _ in self.table(Table(["time", "host", "cause"], 0, cells)).rows]
-
-
-def _conditions(
-    names: Sequence[str], given: Mapping[str, OneOrMore], key: str
-) -> list[tuple[list[int], tuple[str, ...]]]:
-    for name in given:
-        if not places_of(names, name):
-            raise ScheduleError(f"failures.{key} names no column {shown(name)}; {column_list(names)}")
-    return [(places_of(names, name), listed(values)) for name, values in given.items()]
 
 
 def _holds(cells: Cells, places: Sequence[int], patterns: Sequence[str]) -> bool:

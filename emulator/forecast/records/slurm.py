@@ -1,6 +1,7 @@
 """Reads failed jobs from the output of Slurm's ``sacct``, as a table in any of its forms or as JSON."""
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -47,26 +48,19 @@ class _Job(msgspec.Struct):
 
 def from_table(names: Sequence[str], rows: Iterator[tuple[int, Sequence[str]]]) -> Iterator[Row]:
     """Read the table that sacct printed. Raises ScheduleError."""
-    places = {re.sub(r"\W|_", "", name).lower(): number for number, name in enumerate(names)}
-    for name in ("State", "End"):
-        if name.lower() not in places:
+    keys = [re.sub(r"\W|_", "", name).lower() for name in names]
+    for name in ("State", "End", "FailedNode" if "failednode" in keys else "NodeList"):
+        if name.lower() not in keys:
             raise ScheduleError(f"sacct was not asked for {name}; run {COMMAND}")
-    if not {"nodelist", "failednode"} & places.keys():
-        raise ScheduleError(f"sacct was not asked for NodeList; run {COMMAND}")
-
     jobs: set[str] = set()
     for line, cells in rows:
-
-        def cell(name: str, cells: Sequence[str] = cells) -> str:
-            place = places.get(name, len(cells))
-            return cells[place].strip() if place < len(cells) else ""
-
-        job, _, step = cell("jobid").partition(".")
+        cell = defaultdict(str, zip(keys, map(str.strip, cells), strict=False))
+        job, _, step = cell["jobid"].partition(".")
         is_step = job in jobs if step == "0" else bool(step)  # a spreadsheet may write job 7 as 7.0
         if not step:
             jobs.add(job)
-        cause = "" if is_step else STATES.get(cell("state").partition(" ")[0], "")
-        yield Row(line, cell("end"), _failed_host(cell("failednode"), cell("nodelist")), cause)
+        cause = "" if is_step else STATES.get(cell["state"].partition(" ")[0], "")
+        yield Row(line, cell["end"], _failed_host(cell["failednode"], cell["nodelist"]), cause)
 
 
 def from_json(jobs: list[Any]) -> Iterator[Row]:

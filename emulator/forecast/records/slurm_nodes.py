@@ -10,7 +10,7 @@ from dataclasses import replace
 from faultinject.errors import ScheduleError, shown
 
 from .columns import NOT_NAMED
-from .log_lines import date_in, times_of
+from .log_lines import date_in, with_times
 from .repairs import OPEN_SECONDS, HostFailure, Paired
 from .rows import Row
 
@@ -76,8 +76,7 @@ def log_rows(text: str) -> list[Row]:
             if found := _REASON.search(line):
                 reasons[found[1]] = found[2]
             rows += [Row(number, "", "", "")] if line.strip() else []
-    times = times_of(dates, LOG_COMMAND)
-    return [row._replace(time=times[row.line]) if row.cause else row for row in rows]
+    return with_times(rows, dates, LOG_COMMAND)
 
 
 def event_rows(rows: Sequence[Row]) -> Iterator[Row]:

@@ -1,6 +1,7 @@
 """Reads tables from CSV, aligned text and JSON, and finds their header even below other lines."""
 
 import bz2
+import contextlib
 import csv
 import gzip
 import lzma
@@ -86,6 +87,13 @@ def places_of(names: Sequence[str], wanted: str) -> list[int]:
     return [place for place, parent in enumerate(parents) if parent and plain(parent) == plain(wanted)]
 
 
+def required_places(names: Sequence[str], wanted: str, key: str) -> list[int]:
+    """Return ``places_of`` a column that the job file's ``key`` names. Raises ScheduleError."""
+    if not (places := places_of(names, wanted)):
+        raise ScheduleError(f"failures.{key} names no column {shown(wanted)}; {column_list(names)}")
+    return places
+
+
 def column_list(names: Sequence[str]) -> str:
     """List a table's columns for a message."""
     more = ", ..." if len(names) > MOST_LISTED else ""
@@ -110,25 +118,20 @@ def find_table(text: str, known: Sequence[frozenset[str]]) -> Table | None:
     Titles and remarks may stand above the table. Its cells may be separated by commas, semicolons, tabs or
     bars. Its columns may also have fixed widths, if each name in the header is underlined with dashes.
     """
-    begin, number = 0, 0
-    while begin < len(text) and number < HEADER_LINES:
-        end = text.find("\n", begin)
-        line = text[begin : end if end >= 0 else len(text)].rstrip("\r")
-        number += 1
+
+    def is_header(names: list[str]) -> bool:
+        return all(wanted & {plain(name) for name in names} for wanted in known)
+
+    lines = text.split("\n", HEADER_LINES + 1)
+    for number, (line, after) in enumerate(pairwise([*lines, ""][: HEADER_LINES + 1]), 1):
         for separator in SEPARATORS:
-            if separator in line:
-                names = _split(line, separator)
-                if all(wanted & {plain(name) for name in names} for wanted in known):
-                    return Table(names, number, _separated(text[begin:], separator, number))
-        after = text[end + 1 : text.find("\n", end + 1)].rstrip("\r") if end >= 0 else ""
+            if separator in line and is_header(names := _split(line.rstrip("\r"), separator)):
+                return Table(names, number, _separated("\n".join(lines[number - 1 :]), separator, number))
         if re.fullmatch(r"\s*-{2,}(\s+-+)+\s*", after):
             spans = [match.span() for match in re.finditer(r"-+", after)]
-            names = _cut(line, spans)
-            if all(wanted & {plain(name) for name in names} for wanted in known):
-                return Table(names, number, _aligned(text[end + 1 :], spans, number + 1))
-        if end < 0:
-            break
-        begin = end + 1
+            if is_header(names := _cut(line, spans)):
+                below = enumerate("\n".join(lines[number + 1 :]).splitlines(), number + 2)
+                return Table(names, number, ((n, _cut(row, spans)) for n, row in below if row.strip()))
     return None
 
 
@@ -160,12 +163,6 @@ def _separated(text: str, separator: str, first: int) -> Iterator[tuple[int, Cel
         raise ScheduleError(f"line {first + begin}: {error}; is a quotation mark left open there?") from None
 
 
-def _aligned(text: str, spans: Sequence[tuple[int, int]], underline: int) -> Iterator[tuple[int, Cells]]:
-    for number, line in enumerate(text.splitlines()[1:], underline + 1):
-        if line.strip():
-            yield number, _cut(line, spans)
-
-
 def _cut(line: str, spans: Sequence[tuple[int, int]]) -> list[str]:
     """Split a line of an aligned table into cells. ``spans`` are the character ranges of its columns."""
     edges = [spans[0][0], *(low + 1 for (_, low), _ in pairwise(spans)), max(len(line), spans[-1][1])]
@@ -178,22 +175,17 @@ def objects(text: str) -> list[Any] | None:
     if not text.lstrip().startswith(("{", "[")):
         return None
     try:
-        return _decoded_json(text)
-    except RecursionError:
-        raise ScheduleError("its JSON is nested too deeply; save a flat list of objects") from None
-
-
-def _decoded_json(text: str) -> list[Any] | None:
-    try:
-        found = msgspec.json.decode(text)
-        return found if isinstance(found, list) else [found]
-    except msgspec.DecodeError as error:
         try:
-            return [msgspec.json.decode(line) for line in text.split("\n") if line.strip()]
-        except msgspec.DecodeError:
+            found = msgspec.json.decode(text)
+            return found if isinstance(found, list) else [found]
+        except msgspec.DecodeError as error:
+            with contextlib.suppress(msgspec.DecodeError):
+                return [msgspec.json.decode(line) for line in text.split("\n") if line.strip()]
             if not _LIKE_JSON.match(text):
                 return None
             raise ScheduleError(f"is no JSON: {error}; save it again") from None
+    except RecursionError:
+        raise ScheduleError("its JSON is nested too deeply; save a flat list of objects") from None
 
 
 def table_of(objects: Sequence[dict[str, Any]]) -> Table:

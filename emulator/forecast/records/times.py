@@ -4,6 +4,7 @@ It accepts most date formats, Unix timestamps in seconds to nanoseconds, and spr
 ambiguous column is an error, because only its author knows what it means.
 """
 
+import contextlib
 import math
 import re
 from collections.abc import Callable, Sequence
@@ -93,11 +94,14 @@ def read_times(cells: Sequence[Cell], said: str = "", name: str = "time") -> lis
     found = [None if text.lower() in _NONE else _one(text, line) for line, text in cells]
     numbers = [value for value in found if isinstance(value, float)]
     dates = [value for value in found if isinstance(value, _Moment)]
-    if numbers and (dates or any(isinstance(value, datetime) for value in found)):
-        line, text = next(c for c, value in zip(cells, found, strict=True) if isinstance(value, float))
+    first = {
+        type(value): cell for cell, value in reversed(list(zip(cells, found, strict=True)))
+    }  # of each type
+    if numbers and (dates or datetime in first):
+        line, text = first[float]
         raise ScheduleError(f"line {line}: time {shown(text)} is a number, and others are dates; {_ABOUT}")
-    factor = _factor(numbers, said or unit_in(name), cells, name) if numbers else 1.0
-    order = _order(dates, said, cells, found) if dates else _day_first
+    factor = _factor(numbers, said or unit_in(name), first[float], name) if numbers else 1.0
+    order = _order(dates, said, first[_Moment]) if dates else _day_first
     if factor == DAY and _SERIAL[0] <= min(numbers) and max(numbers) <= _SERIAL[1]:
         found = [value - _SERIAL_1970 if isinstance(value, float) else value for value in found]
     seconds = [_as_seconds(value, factor, order) for value in found]
@@ -155,39 +159,16 @@ def _one(text: str, line: int) -> float | datetime | _Moment:
     """Parse one cell of a log's time column as a number or a date. Raises ScheduleError."""
     if len(text) > 100:
         raise ScheduleError(f"line {line}: time {shown(text)} does not fit; {_ABOUT}")
-    try:
+    with contextlib.suppress(ValueError):
         when = datetime.fromisoformat(text)
         if len(text) > 8 and not text.isdigit():
             return when if when.tzinfo else when.replace(tzinfo=UTC)
-    except ValueError:
-        pass
-    if ":" not in text:
-        value = _amount(text, line)
-        if value is not None:
-            return value
+    if ":" not in text and (value := _number(text, line)) is not None:
+        return value
     try:
         return _spelt(text)
     except ValueError, OverflowError:
         raise ScheduleError(f"line {line}: time {shown(text)} does not fit; {_ABOUT}") from None
-
-
-def _amount(text: str, line: int) -> float | datetime | None:
-    """Parse ``text`` as a number, with or without a unit. Return None for other text. Raises ScheduleError.
-
-    A plain number is returned as a float. A number with a unit, such as "3 h", is returned as the date that
-    lies so long after the start of 1970.
-    """
-    try:
-        return _number(text)
-    except ValueError as error:
-        if str(error).startswith("!"):
-            raise ScheduleError(f"line {line}: time {shown(text)} {str(error)[1:]}") from None
-    match = re.fullmatch(r"(.*\d)\s*([a-zµ]+)", text.lower())
-    unit = UNITS.get(UNIT_SIGNS.get(match[2], match[2])) if match else None
-    try:
-        return datetime.fromtimestamp(_number(match[1]) * unit, UTC) if match and unit else None
-    except ValueError, OverflowError:
-        return None
 
 
 def _thousands(texts: Sequence[str]) -> str:
@@ -197,20 +178,25 @@ def _thousands(texts: Sequence[str]) -> str:
     return "." if any(re.fullmatch(r"-?\d{1,3}(\.\d{3})+,\d+", text) for text in texts) else ""
 
 
-def _number(text: str) -> float:
-    """Parse a number that may have a decimal comma, or spaces between thousands. Raises ValueError, whose
-    text begins with "!" if the cell is a number but cannot be used."""
-    text = re.sub(r"(?<=\d)[ '’](?=\d{3}\b)", "", text)
+def _number(cell: str, line: int) -> float | None:
+    """Parse a number that may have a decimal comma, or spaces between thousands. Return None for other text.
+    Raises ScheduleError for a number that cannot be used."""
+    text = re.sub(r"(?<=\d)[ '’](?=\d{3}\b)", "", cell)
     if re.fullmatch(r"-?[1-9]\d{0,2},\d{3}", text):
-        raise ValueError("!could be thousands or a fraction; write it without a comma")
-    elif re.fullmatch(r"-?\d+,\d+", text):
+        what = f"time {shown(cell)} could be thousands or a fraction"
+        raise ScheduleError(f"line {line}: {what}; write it without a comma")
+    if re.fullmatch(r"-?\d+,\d+", text):
         text = text.replace(",", ".")
-    value = float(text)
+    try:
+        value = float(text)
+    except ValueError:
+        return None
     if not math.isfinite(value):
-        raise ValueError("!does not fit; write a finite number")
+        raise ScheduleError(f"line {line}: time {shown(cell)} does not fit; write a finite number")
     digits = re.match(r"-?([\d.]+)e", text, re.IGNORECASE)
     if digits and abs(value) >= 1e8 and len(digits[1].replace(".", "")) < 9:
-        raise ValueError("!was shortened by a spreadsheet; format the column as a number, and save it again")
+        remedy = "format the column as a number, and save it again"
+        raise ScheduleError(f"line {line}: time {shown(cell)} was shortened by a spreadsheet; {remedy}")
     return value
 
 
@@ -278,66 +264,46 @@ def _midnight(year: int, month: int, day: int) -> float:
     return datetime(year, month, day, tzinfo=UTC).timestamp()
 
 
-def _order(
-    dates: Sequence[_Moment], said: str, cells: Sequence[Cell], found: Sequence[_Value]
-) -> Callable[[_Moment], float]:
+def _order(dates: Sequence[_Moment], said: str, example: Cell) -> Callable[[_Moment], float]:
     """Decide whether the day or the month comes first, and return a function that converts a date to seconds.
 
     The user's choice in ``said`` decides. Without one, a number above 12 must be a day. If both readings are
     still possible, the one under which the rows are in order of time wins.
     """
-    fits = [way for way in (_day_first, _month_first) if _fits(way, dates)]
-    if said in (DAY_FIRST, MONTH_FIRST):
-        asked = _day_first if said == DAY_FIRST else _month_first
-        fits = [asked] if asked in fits else []
+    line, text = example
+    ways = {DAY_FIRST: _day_first, MONTH_FIRST: _month_first}
+    fits = {}
+    for way in [ways[said]] if said in ways else ways.values():
+        with contextlib.suppress(ValueError):
+            fits[way] = [way(moment) for moment in dates]
     if not fits:
-        line, text = next(c for c, v in zip(cells, found, strict=True) if isinstance(v, _Moment))
         raise ScheduleError(f"line {line}: dates like {shown(text)} do not fit each other; {_ABOUT}")
-    if len(fits) == 2:
-        ways = [[way(moment) for moment in dates] for way in fits]
-        apart = [[seconds - way[0] for seconds in way] for way in ways]
-        if apart[0] == apart[1]:
-            return _day_first
-        sorted_ways = [w for w, seconds in zip(fits, ways, strict=True) if _in_order(seconds)]
-        if len(sorted_ways) != 1:
-            line, text = next(c for c, v in zip(cells, found, strict=True) if isinstance(v, _Moment))
-            raise ScheduleError(
-                f"line {line}: {shown(text)} could have the day or the month first; "
-                f"set failures.trace_times to {DAY_FIRST} or {MONTH_FIRST}"
-            )
-        fits = sorted_ways
-    return fits[0]
+    if len({tuple(each - seconds[0] for each in seconds) for seconds in fits.values()}) == 1:
+        return next(iter(fits))
+    in_order = [way for way, seconds in fits.items() if sorted(seconds) in (seconds, seconds[::-1])]
+    if len(in_order) != 1:
+        raise ScheduleError(
+            f"line {line}: {shown(text)} could have the day or the month first; "
+            f"set failures.trace_times to {DAY_FIRST} or {MONTH_FIRST}"
+        )
+    return in_order[0]
 
 
-def _fits(way: Callable[[_Moment], float], dates: Sequence[_Moment]) -> bool:
-    try:
-        for moment in dates:
-            way(moment)
-    except ValueError:
-        return False
-    return True
-
-
-def _in_order(seconds: Sequence[float]) -> bool:
-    return list(seconds) in (sorted(seconds), sorted(seconds, reverse=True))
-
-
-def _factor(numbers: Sequence[float], said: str, cells: Sequence[Cell], name: str) -> float:
+def _factor(numbers: Sequence[float], said: str, example: Cell, name: str) -> float:
     """Return the seconds per unit of ``numbers``. The unit is ``said``, which comes from the user or the
     header, or else is inferred from the numbers' size."""
     if said in UNITS:
         return UNITS[said]
+    line, text = example
     low, high = min(numbers), max(numbers)
     for least, unit in _SINCE_1970:
         if low >= least:
             return UNITS[unit]
     if high >= _SINCE_1970[-1][0]:
-        line, text = next(cell for cell in cells if cell[1].lower() not in _NONE)
         raise ScheduleError(f"line {line}: times from {low:g} to {high:g} have no common unit; {_ABOUT}")
     if _SERIAL[0] <= low and high <= _SERIAL[1] and 0 < high - low < _SERIAL_DAYS:
         if any(value % 1 for value in numbers):
             return DAY
-        line, text = next(cell for cell in cells if cell[1].lower() not in _NONE)
         raise ScheduleError(
             f"line {line}: time {shown(text)} could be seconds, or a day as spreadsheets count them; "
             "set failures.trace_times to seconds or days"

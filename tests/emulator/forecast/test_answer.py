@@ -47,13 +47,6 @@ def test_each_missed_criterion_gives_a_no_go_with_its_reason(runs, drill, reason
     assert not found.go and reason in " ".join(found.reasons)
 
 
-@pytest.mark.slow
-def test_no_worse_assumption_is_accepted_for_a_job_that_is_not():
-    found = _answer(*GOOD, run(3, rolled_back=2))
-    assert _answer(*GOOD).plan.worse[0].go
-    assert not any(each.go for each in found.plan.worse)
-
-
 @pytest.mark.parametrize(("end", "inwards"), [("low", 1e-6), ("high", -1e-6)])
 def test_the_first_line_shows_a_threshold_that_lies_within_the_interval(end, inwards):
     def first_line(threshold):
@@ -66,15 +59,8 @@ def test_the_first_line_shows_a_threshold_that_lies_within_the_interval(end, inw
     assert "sample" not in first_line(edge - inwards)
 
 
-def test_a_stall_that_would_pass_its_limit_at_twice_the_length_is_named():
-    job = changed(PAPER, "accept.effective_training_time", 0.5)
-    worse = _answer(*GOOD, run(3, stall=100.0), job=job).plan.worse
-    assert [each.go for each in worse] == [True, True, True, False, False]
-    assert worse[3].what == "stalls take twice as long (with a stall of 200 s)"
-
-
 def test_published_failure_rates_reproduce_the_published_figures():
-    synchronous, memory, published, limit, ours = systems(PAPER, 0.95, 0.04, 1080.0)
+    synchronous, memory, published, limit, ours = systems(PAPER, 0.95, 0.04, 0.0)
     assert synchronous.effective == pytest.approx(0.44, rel=0.1)
     assert published.effective == pytest.approx(0.80, rel=0.1)
     assert (limit.effective, limit.away, ours.effective) == pytest.approx((0.96, ours.away, 0.95))
@@ -93,7 +79,7 @@ def test_a_restart_takes_what_was_published_for_the_size_of_the_job():
 
 def test_slow_storage_makes_checkpoints_expensive():
     usual, slow = (
-        systems(changed(PAPER, "checkpoints.storage_gbytes", speed), 0.95, 0.04, 1080.0)[0].effective
+        systems(changed(PAPER, "checkpoints.storage_gbytes", speed), 0.95, 0.04, 0.0)[0].effective
         for speed in (2000.0, 100.0)
     )
     assert usual == pytest.approx(0.449, abs=0.001) and slow < 0.3

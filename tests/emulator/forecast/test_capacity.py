@@ -19,7 +19,6 @@ from emulator.forecast.capacity import (
 )
 from emulator.forecast.job import changed
 from emulator.forecast.job_file import read_job
-from emulator.forecast.plan import Requests, storage_requests
 from emulator.forecast.sizes import (
     crossings,
     exposed_seconds,
@@ -139,12 +138,6 @@ def test_mixed_precision_takes_float32_gradients_in_memory_and_on_the_network():
 def test_the_ring_crosses_once_for_each_building(buildings, expected):
     job = changed(read_job(JOBS / "paper-98k.yaml"), "cluster.buildings", buildings)
     assert crossings(job).total() == expected
-
-
-def test_one_replica_makes_the_requests_of_a_save_and_a_restore():
-    job = changed(read_job(JOBS / "paper-98k.yaml"), "model.parameters", 400e9)
-    save = 18 + 2 + 2  # the parts of 586 MB, the upload's beginning and end, an index and checksums
-    assert storage_requests(job) == Requests(8192 * save + 98_304 * 7, 8192 * save, 8192 * 10)
 
 
 @pytest.mark.parametrize("uplink_gbps", [None, 1000.0])

@@ -122,10 +122,3 @@ def test_jobs_that_cannot_shrink_are_refused(key, value, said):
 
 def test_a_replica_smaller_than_a_domain_has_no_estimate():
     assert estimate(changed(PAPER, "layout.ranks_per_replica", 4), 0.0) is None
-
-
-def test_twice_the_failures_are_a_no_go_if_spares_run_out():
-    job = changed(changed(PAPER, "accept.effective_training_time", 0.5), "layout.spare_hosts", 60)
-    worse = answer(job, capacity(job), [run(), run(1)], run()).plan.worse
-    assert [each.go for each in worse] == [True, False, True, True, False]
-    assert "only with 106 spare hosts" in worse[1].what

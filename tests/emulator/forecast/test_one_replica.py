@@ -17,7 +17,7 @@ def job(*settings):
 
 def test_restarts_and_rollbacks_count_only_as_lost_time():
     found = judged(job())
-    assert found.go and found.lost["rollbacks"] > 0 and all(one.go for one in found.plan.worse)
+    assert found.go and found.lost["rollbacks"] > 0
     shown = dict(decision(found, date.today()))
     assert "stall" not in shown["Threshold"] and shown["More replicas"] == found.more_replicas
 

@@ -59,13 +59,6 @@ SAME = {
             if n != 3
         ]}
     ).replace("T14:", "T02:").replace("T10:", "T00:").replace("T11:", "T01:"),
-    "kubectl": (
-        "LAST SEEN   TYPE     REASON         OBJECT      MESSAGE\n"
-        "3h          Normal   NodeNotReady   node/a      Node a status is now: NodeNotReady\n"
-        "2h          Normal   NodeNotReady   node/b      Node b status is now: NodeNotReady\n"
-        "90m         Normal   Pulled         pod/x       Container image was there\n"
-        "60m         Normal   Rebooted       node/c      Node c has been rebooted\n"
-    ),
 }  # fmt: skip
 
 

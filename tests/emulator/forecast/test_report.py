@@ -15,7 +15,7 @@ from tests.browser import needs_a_browser, opened
 
 from .made_up import GOOD, PAPER, run
 
-CHARTS = ("systems", "waterfall", "timeline", "stalls", "catch_ups")
+CHARTS = ("systems", "waterfall", "timeline")
 
 
 class _Texts(HTMLParser):

@@ -29,7 +29,7 @@ from emulator.forecast.report import page
 from emulator.forecast.seed import run_seed
 from emulator.forecast.sizes import fetch_seconds, host_bytes, network_of
 from emulator.forecast.survey import survey
-from emulator.forecast.terminal import basis, questions
+from emulator.forecast.terminal import basis, plan_lines
 from emulator.forecast.validate import tasks_of
 from faultinject.vocabulary import Crash, GpuBroken, Pause
 from ftruntime.protocol.errors import ConfigError
@@ -186,7 +186,7 @@ def test_the_first_lines_have_what_a_decision_needs():
 def test_amounts_of_time_memory_and_money_have_their_units():
     found = _answer(changed(PRICED, "plan.storage_price", 20.0))
     lines = [text for _, text in decision(found, date(2027, 1, 2))]
-    text = "\n".join([*lines, *questions(found), *(check.why for check in found.capacity)])
+    text = "\n".join([*lines, *plan_lines(found.plan), *(check.why for check in found.capacity)])
     for pattern in (
         "# days (95% CI: at most # days)",
         "# in your currency for # GPU-hours",

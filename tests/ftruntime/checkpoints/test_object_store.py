@@ -26,7 +26,6 @@ from ftruntime.checkpoints import BadCheckpoint, deadline, object_path, request_
 from ftruntime.checkpoints.catalogue import POINTER, damage, data_of, delete, files_of, read_seal
 from ftruntime.checkpoints.inventory import choose_checkpoints, inventory
 from ftruntime.checkpoints.object_path import location
-from ftruntime.checkpoints.request_counts import admission_requests, restore_requests, save_requests
 from ftruntime.checkpoints.rotation import refuse_unusable
 from ftruntime.checkpoints.runs import Run
 from ftruntime.driver.checksums import range_check
@@ -38,6 +37,12 @@ from ftruntime.train.checkpoints import dcp_storage, linking, tensor_files
 from ftruntime.train.checkpoints.dcp_storage import TorchShelf
 from ftruntime.train.checkpoints.restore import Loaded
 from ftruntime.train.state.trainee import TorchTrainee
+from tests.ftruntime.checkpoints.expected_requests import (
+    DESCRIBING_READS,
+    admission_requests,
+    restore_requests,
+    save_requests,
+)
 from tests.ftruntime.driver.launched import Launched
 from tests.ftruntime.launch.job_lives import play
 from tests.ftruntime.launch.operated import finish_extend_and_go_back
@@ -252,8 +257,7 @@ def test_a_rank_restores_with_ten_requests_and_no_listing(place, requests, monke
 
 def test_the_predicted_requests_are_those_of_a_state_in_several_files_and_parts(place, requests, monkeypatch):
     monkeypatch.setattr(dcp_storage, "ONE_INDEX_RANKS", 0)
-    for module in (object_path, request_counts):
-        monkeypatch.setattr(module, "PART_BYTES", 5 << 20)
+    monkeypatch.setattr(object_path, "PART_BYTES", 5 << 20)
     for module in (tensor_files, request_counts):
         monkeypatch.setattr(module, "STREAM_BYTES", 16 << 20)
         monkeypatch.setattr(module, "RANGE_BYTES", 4 << 20)
@@ -269,7 +273,7 @@ def test_the_predicted_requests_are_those_of_a_state_in_several_files_and_parts(
     assert of_tensors() + 2 == save_requests(len(state)) == 12
     requests.clear()
     store.read("step-1-a", len(state))
-    assert 6 <= of_tensors() <= restore_requests(len(state)) - request_counts.DESCRIBING_READS == 8
+    assert 6 <= of_tensors() <= restore_requests(len(state)) - DESCRIBING_READS == 8
 
 
 def test_a_real_job_makes_the_predicted_requests_and_one_replica_restores(place, tmp_path):
