@@ -15,10 +15,11 @@ import stat
 import threading
 from collections.abc import Callable
 from functools import partial
+from multiprocessing.context import ForkProcess
 from typing import Any, NamedTuple
 
 import psutil
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, get_worker_info
 
 _RANK_POLL_SECONDS = 0.2
 
@@ -61,8 +62,13 @@ def tied(worker_init_fn: Callable[[int], None] | None) -> Callable[[int], None]:
 
 def _start_worker(rank_pid: int, worker_init_fn: Callable[[int], None] | None, worker: int) -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    for file in open_files():  # a dataset may count on being pickled, which would open its files anew
-        if stat.S_ISREG(file.status.st_mode) and file.flags & os.O_ACCMODE == os.O_RDONLY:
+    # A dataset may count on being pickled, which would open its files and connections anew.
+    is_fork = isinstance(multiprocessing.current_process(), ForkProcess)
+    has_peers = is_fork and getattr(get_worker_info(), "num_workers", 0) > 1
+    shared = {one.fd for one in psutil.Process().net_connections("tcp")} if has_peers else set()
+    for file in open_files():
+        is_read = stat.S_ISREG(file.status.st_mode) and file.flags & os.O_ACCMODE == os.O_RDONLY
+        if is_read or file.descriptor in shared:
             with contextlib.suppress(OSError):  # it cannot be opened again
                 unshare(file)
     threading.Thread(target=_exit_with_rank, args=(rank_pid,), daemon=True).start()

@@ -2,6 +2,8 @@
 
 import multiprocessing
 import os
+import select
+import socket
 import subprocess
 import sys
 import time
@@ -248,3 +250,30 @@ def test_each_worker_has_its_own_offset_in_an_open_file(tmp_path):
     dataset = Records(tmp_path / "rows")
     with dataset.file, closing(FedJob(lambda: DataLoader(dataset, 2, num_workers=2), 1)) as job:
         assert job.run(2).values() == [*range(8)]
+
+
+class Served:
+    """Its rows are the port of its connection. Like an HTTP client, it replaces one that is closed."""
+
+    def __init__(self, server):
+        self.server = server
+        self.connection = socket.create_connection(server)
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        if select.select([self.connection], [], [], 0)[0]:
+            self.connection = socket.create_connection(self.server)
+        return self.connection.getsockname()[1]
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_no_two_workers_share_a_connection(workers):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        dataset = Served(server.getsockname())
+        loader = DataLoader(dataset, 2, num_workers=workers)
+        tie_workers(loader)
+        with dataset.connection:
+            ports = {port for batch in loader for port in batch.tolist()}
+            assert len(ports) == workers and (dataset[0] in ports) == (workers == 1)
