@@ -7,7 +7,7 @@ first reader of a pass notes the hashes of a few batches in empty files ``EPOCH/
 from pathlib import Path
 from typing import Any, Final
 
-from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.membership.failure_report import MisfitError
 
 from ._markers import Markers
 from .content import fingerprint
@@ -34,7 +34,7 @@ class PassOrder:
             if not offset and epoch >= _EPOCHS_KEPT:
                 self._markers.delete_all(self._folder / str(epoch - _EPOCHS_KEPT))
         if noted - {own}:
-            raise ConfigError(
+            raise MisfitError(  # or a start that meets this would be repeated for ever
                 f"the order of {self._name} in epoch {epoch} differs between ranks, replicas or restarts, so "
                 f"rows would be repeated and left out: {self._remedy}, and delete {self._folder}; "
                 'config={"same_data": False} accepts data that differs'
