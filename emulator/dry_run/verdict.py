@@ -46,6 +46,7 @@ from faultinject.run_faults import SAVE_POINTS
 from ftruntime.protocol.description import some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.command_line import OK, WRONG, one_line
+from ftruntime.system.files import remove_result
 
 NOT_TESTED: Final = 3  # an exit status
 REPORT: Final = "report.txt"  # in the job's folder
@@ -84,8 +85,8 @@ def announce(dry_run: DryRunSettings) -> None:
 
 def carry_out(launch: Attempts, timing: step_time.Timing, json_file: Path | None, keep: bool) -> int:
     """Run ``launch``, print its verdict, and return the exit status. With ``keep``, its folder stays."""
-    for file in filter(None, (json_file, timing.trace_file)):
-        file.unlink(missing_ok=True)  # an earlier result must not pass for this one
+    remove_result(json_file)
+    remove_result(timing.trace_file)
     began_s = time.monotonic()
     status = WRONG
     checked = Checked()

@@ -74,3 +74,9 @@ def write_atomic(path: Path, content: bytes) -> None:
     except BaseException:
         draft.unlink(missing_ok=True)
         raise
+
+
+def remove_result(path: Path | None) -> None:
+    """Delete an earlier output, which must not pass for the next. ``/dev/null`` and ``/dev/stdout`` stay."""
+    if path is not None and path.is_file(follow_symlinks=False):
+        path.unlink()

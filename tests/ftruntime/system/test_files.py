@@ -1,10 +1,12 @@
 """Files read alike in whichever encoding their editor has saved them."""
 
+import os
+
 import pytest
 
 import faultinject
 from emulator.virtual.config.settings_file import make_settings
-from ftruntime.system.files import decoded
+from ftruntime.system.files import decoded, remove_result
 
 ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "cp1252")
 
@@ -30,3 +32,13 @@ def test_settings_and_schedules_are_read(tmp_path, encoding):
     crash = '{"kind": "crash", "rank": [1, 0], "at": 5}'
     (schedule := tmp_path / "faults.json").write_text(f'{{"schema": 1, "faults": [{crash}]}}', encoding)
     assert faultinject.load(schedule).faults[0].rank == (1, 0)
+
+
+def test_an_earlier_result_is_removed_but_no_device_or_link_to_one(tmp_path):
+    result, pipe, link = (tmp_path / name for name in ("out.json", "null", "stdout"))
+    result.write_text("{}")
+    os.mkfifo(pipe)
+    link.symlink_to(result)
+    for path in (link, pipe, result, tmp_path / "missing", None):
+        remove_result(path)
+    assert sorted(tmp_path.iterdir()) == [pipe, link]
