@@ -49,6 +49,7 @@ def bugs(options: argparse.Namespace) -> Iterator[str]:
     hidden = [one for one in mutants(options.table) if one.name in (options.only or [one.name])]
     yield "| planted bug | first found by |\n|---|---|"
     with closing(Simulator()) as simulator:
+        simulator.server = ("tests.emulator.simulator.planting",)
         histories = [(number, numbered(options.seed, number)) for number in range(options.histories)]
         for done, (number, history) in enumerate(sorted(histories, key=lambda pair: _effort(pair[1]))):
             if done % 25 == 0:

@@ -41,8 +41,8 @@ class Simulator:
         self._servers: dict[str, subprocess.Popen[bytes]] = {}
 
     def run(self, history: History, planted: Mapping[str, str] | None = None) -> Outcome:
-        """Return the outcome of ``history``, which is the same in every run. ``planted`` gives modules of the
-        runtime another source. Raises SimulatorError."""
+        """Return the outcome of ``history``, which is the same in every run. A test's own ``server`` gets
+        ``planted``, other sources for modules of the runtime. Raises SimulatorError."""
         if history.has_ftar and find_spec("triton") is None:
             warnings.warn(NO_TRITON, stacklevel=1)
             history = msgspec.structs.replace(history, settings=history.settings | {"ftar": {}})

@@ -20,7 +20,6 @@ from typing import Final
 import msgspec
 import numpy  # noqa: F401 - a native library is imported before the system is replaced
 
-from .planting import planting
 from .system import install
 from .system.memory import memory
 
@@ -40,8 +39,9 @@ def _hide_harness() -> None:
             vars(module).pop("__file__", None)
 
 
-def serve(script: str, around: Callable[[], AbstractContextManager[object]] = nullcontext) -> None:
-    """Simulate histories of ``script`` until the standard input ends, each within ``around()``."""
+def serve(script: str, around: Callable[..., AbstractContextManager[object]] = nullcontext) -> None:
+    """Simulate histories of ``script`` until the standard input ends. Each runs within ``around(planted)``,
+    by which a test's own server changes the runtime or the hosts."""
     requests, answers, errors = sys.stdin.buffer, sys.stdout.buffer, sys.stderr
     gc.disable()  # a collection would run the finalizers of one virtual process in another
     if script == "trainer":
@@ -74,13 +74,11 @@ def serve(script: str, around: Callable[[], AbstractContextManager[object]] = nu
 
     for request in requests:
         history, planted = msgspec.json.decode(request, type=tuple[History, dict[str, str]])
-        plantings = [act for module, source in planted.items() for act in planting(module, source)]
+        changed = around(planted)  # before the fork, so that its caches serve later histories too
         if not (child := fork()):
             faulthandler.dump_traceback_later(LIMIT_S, exit=True, file=errors)
             try:
-                for plant in plantings:
-                    plant()
-                with around():
+                with changed:
                     outcome = simulate(history, is_hasty=bool(planted))
                 answer(outcome)
             except BaseException:  # without an answer, the client would wait for ever

@@ -9,7 +9,7 @@ from emulator.simulator.system.network import network
 
 
 @contextlib.contextmanager
-def cut_hosts():
+def cut_hosts(planted):
     judge = sys.modules["emulator.simulator.judge"]  # the runtime must not be imported before ``serve``
     judge.PATIENCE_S = 2000.0  # it does not know of this fault, and would end the history as overdue
 

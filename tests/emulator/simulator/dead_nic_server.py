@@ -13,7 +13,7 @@ OUTAGE = Path(sys.argv[1])
 
 
 @contextlib.contextmanager
-def dead_nics():
+def dead_nics(planted):
     hosts, until_s = json.loads(OUTAGE.read_text())
 
     def connects(one, other):

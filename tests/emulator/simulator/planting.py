@@ -1,13 +1,16 @@
-"""Plants a bug in a module that is already imported, so that a bug needs no simulator process of its own."""
+"""A server of the simulator that plants bugs in imported modules, so that none needs a process of its own."""
 
 import ast
 import inspect
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache, partial
 from importlib.machinery import SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
+
+from emulator.simulator.server import serve
 
 Change = Callable[[], object]
 
@@ -68,3 +71,18 @@ def _assign(module: ModuleType, owner: Any, name: str, expression: ast.expr) -> 
     for holder in [owner, *(one for key, one in sys.modules.items() if key.startswith(package))]:
         if name in vars(holder) and vars(holder)[name] is before:
             setattr(holder, name, value)
+
+
+def planted_bugs(sources):
+    changes = [change for name, source in sources.items() for change in planting(name, source)]
+
+    @contextmanager
+    def planted():
+        for change in changes:
+            change()
+        yield
+
+    return planted()
+
+
+serve(sys.argv[1], planted_bugs)
