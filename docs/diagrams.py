@@ -41,9 +41,8 @@ if str(ROOT) not in sys.path:  # so that the script runs without an installation
     sys.path.insert(0, str(ROOT))
 
 from conformance.crashtest.faults import SUPPORTED  # noqa: E402
-from docs import job_file_keys, reference, variables  # noqa: E402
+from docs import cost_table, job_file_keys, reference, variables  # noqa: E402
 from emulator.dry_run.faults import KINDS as REHEARSED  # noqa: E402
-from emulator.simulator import costs  # noqa: E402
 from faultinject import KINDS  # noqa: E402
 from faultinject.vocabulary import JOB_KINDS  # noqa: E402
 from faultinject.vocabulary.base import PLACES  # noqa: E402
@@ -279,8 +278,8 @@ MAKERS: dict[str, Callable[..., str]] = {
     "scopes": reference.scopes_table,
     "order": order_table,
     "kinds": kinds_table,
-    "costs": costs.as_markdown,
-    "tolerances": lambda: costs.TOLERANCES,
+    "costs": cost_table.as_markdown,
+    "tolerances": lambda: cost_table.TOLERANCES,
     "jobfile": job_file_keys.page,
     "api": reference.python_interface,
     "commands": reference.commands,
