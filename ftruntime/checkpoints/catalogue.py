@@ -52,7 +52,7 @@ from .object_path import Write, as_object
 RECORDED = "recorded.json"
 # The seal in a draft. Scripts wait for step-*/recorded.json, which must not match before it is published (!).
 PREPARED = "prepared.json"
-SEAL_FORMAT = 3  # 1 has only the manifest, without a checksum; 2 lacks the round and the timeline
+SEAL_FORMAT = 3  # 1 ends with the ledger, and has no checksum; 2 lacks the round and the timeline
 WITHDRAWN = "withdrawn"
 SUSPECT = "suspect"  # in a candidate (``control/candidates.py``)
 METADATA = ".metadata"
@@ -91,16 +91,7 @@ class BadCheckpoint(ValueError):
     """A checkpoint that cannot be used. The message names the file and what is wrong with it."""
 
 
-class Manifest(msgspec.Struct, frozen=True):
-    """A copy of the head's entry for a checkpoint. It is enough to resume from the checkpoint without the
-    head."""
-
-    step: Step
-    lineage: Lineage
-    ledger: tuple[int, ...]
-
-
-class Seal(Manifest, frozen=True, forbid_unknown_fields=True):
+class Seal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of ``recorded.json``, which is written last and marks a checkpoint as valid. It holds
     everything that a job reads to resume, either directly or as a checksum.
 
@@ -112,6 +103,9 @@ class Seal(Manifest, frozen=True, forbid_unknown_fields=True):
     round, timeline:  see ``Written``
     """
 
+    step: Step
+    lineage: Lineage
+    ledger: tuple[int, ...]
     name: str = ""
     job: str = ""
     files: str = ""

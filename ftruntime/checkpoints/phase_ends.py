@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from .notes import read_note, write_note
+from .notes import read_note
 
 EARLIER: Final = "earlier-phases.json"
 END: Final = "phase-end.json"
@@ -39,17 +39,7 @@ def earlier_ends(folder: Path) -> tuple[PhaseEnd, ...]:
     return read_note(folder / EARLIER, tuple[PhaseEnd, ...]) or ()
 
 
-def write_earlier_ends(folder: Path, ends: tuple[PhaseEnd, ...]) -> None:
-    """Record ``ends``, the last checkpoints of a script's earlier Trainers, in ``folder``. Raises OSError."""
-    write_note(folder / EARLIER, ends)
-
-
 def own_end(folder: Path) -> PhaseEnd | None:
     """Return the final checkpoint of the run in ``folder`` if the script has moved on to its next Trainer, or
     else None. Raises OSError and ConfigError."""
     return read_note(folder / END, PhaseEnd)
-
-
-def write_end(folder: Path, end: PhaseEnd) -> None:
-    """Record ``end`` as the final checkpoint of the Trainer whose run is in ``folder``. Raises OSError."""
-    write_note(folder / END, end)

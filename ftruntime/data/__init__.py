@@ -1,7 +1,5 @@
 """Reading samples in the ledger's order: sources, the sampler and the loader (design 3.6)."""
 
-from __future__ import annotations
-
 from .source import SampleId, SampleSource, corpus_digest, sample_ids
 from .textfile import TextFileCorpus
 

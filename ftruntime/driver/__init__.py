@@ -1,7 +1,5 @@
 """Drives the protocol in real processes: one per rank, over real connections."""
 
-from __future__ import annotations
-
 from .job import Settings
 from .process import Driver
 from .worker import Work

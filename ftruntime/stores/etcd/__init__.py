@@ -1,7 +1,5 @@
 """Keeps a job's head, records and leases in etcd, on one server or a cluster."""
 
-from __future__ import annotations
-
 from .backend import EtcdBackend
 from .history import history
 

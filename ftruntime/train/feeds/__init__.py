@@ -1,7 +1,5 @@
 """Turns the data of a training script into the batches that each plan assigns to a rank (docs/data.md)."""
 
-from __future__ import annotations
-
 from .choose import feed_of
 from .damage import SampleError
 from .drawn import RandomBatches

@@ -18,14 +18,7 @@ from ftruntime.checkpoints import BadCheckpoint, folder_of
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.checkpoints.notes import read_note, write_note
-from ftruntime.checkpoints.phase_ends import (
-    STOPPED,
-    PhaseEnd,
-    earlier_ends,
-    own_end,
-    write_earlier_ends,
-    write_end,
-)
+from ftruntime.checkpoints.phase_ends import EARLIER, END, STOPPED, PhaseEnd, earlier_ends, own_end
 from ftruntime.checkpoints.runs import run_of
 from ftruntime.driver.process import AGAIN
 from ftruntime.health.failure_record import NEXT_PHASE, FailureRecord, write_failure
@@ -117,7 +110,7 @@ class Phase:
 
         def write() -> None:
             if earlier_ends(folder) != self.earlier:
-                write_earlier_ends(folder, self.earlier)
+                write_note(folder / EARLIER, self.earlier)
 
         if self.earlier and not self._joins:
             self._write(write)
@@ -197,7 +190,7 @@ class Phase:
             )
         folder = self._folder(end)
         if self.end is None:
-            self._write(lambda: write_end(folder, end))
+            self._write(lambda: write_note(folder / END, end))
         if self.is_main or (self.end is None and me.replica == end.main and me.position == 0):
             with contextlib.suppress(OSError):  # at worst a later life exports again
                 if edits is not None:

@@ -78,7 +78,7 @@ class ScriptSettings:
         If the checkpoint is past step 0 (``trained``), a scheduler may have changed some of its values. Only
         the others are then taken from the checkpoint, and the rest are assumed to equal the script's.
         """
-        loaded = of_replica(_in_state(self._trainee))
+        loaded = merged_settings(distinct(_in_state(self._trainee)))  # pipeline stages differ
         if trained:
             fixed = ["initial_lr", "weight_decay", "eps", *(() if self._sets_rate else ("lr", *SCHEDULED))]
             loaded = {name: text for name, text in loaded.items() if name.removeprefix(OPTIMIZER) in fixed}
@@ -350,11 +350,6 @@ def _sampled_rates(trainee: TorchTrainee, schedule: Schedule | None) -> dict[str
 def _rates(rates: Any) -> str:
     plain = plain_rates(rates)
     return _joined(map(repr, plain if isinstance(plain, list) else [plain]))
-
-
-def of_replica(own: dict[str, str]) -> dict[str, str]:
-    """Merge the settings of all ranks, which differ between pipeline stages."""
-    return merged_settings(distinct(own))
 
 
 def merged_settings(of_ranks: list[Held[dict[str, str]]]) -> dict[str, str]:

@@ -5,9 +5,9 @@ import shutil
 import msgspec
 import pytest
 
-from ftruntime.checkpoints import BadCheckpoint, Manifest
+from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.checkpoints._kept import protect
-from ftruntime.checkpoints.catalogue import RECORDED, durable
+from ftruntime.checkpoints.catalogue import RECORDED, Seal, durable
 from ftruntime.checkpoints.inventory import checkpoints_of, choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import are_separate
 from ftruntime.checkpoints.runs import Run, read_run, write_run
@@ -23,7 +23,7 @@ def has_run(folder):
 
 def test_a_job_that_continued_from_its_checkpoints_alone_can_be_moved(tmp_path):
     first, moved = tmp_path / "first", tmp_path / "moved"
-    durable(first / "checkpoints/lineage/step-4-a" / RECORDED, msgspec.json.encode(Manifest(4, "a", (1,))))
+    durable(first / "checkpoints/lineage/step-4-a" / RECORDED, msgspec.json.encode(Seal(4, "a", (1,))))
     assert first_checkpoint(first, first / "checkpoints", None) == f"{first}/checkpoints/lineage/step-4-a"
     has_run(first)
     first.rename(moved)
@@ -35,7 +35,7 @@ def saved_in(place, folder, step, *command):
     choose_checkpoints(folder, str(place), command)
     path = place / job_id_of(folder) / f"step-{step}-a"
     write_run(path.parent, JobConfig().digest(), Run(JobConfig(), job_id=job_id_of(folder)))
-    durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
+    durable(path / RECORDED, msgspec.json.encode(Seal(step, "a", (1,))))
     return str(path)
 
 
@@ -148,7 +148,7 @@ def test_the_only_job_of_a_place_continues_in_any_folder_once_its_own_is_lost(tm
 def test_a_job_takes_no_checkpoint_from_the_folder_of_another(tmp_path):
     place = choose_checkpoints(tmp_path / "first", "")
     write_run(place / "lineage", JobConfig().digest(), Run(JobConfig(), job_id=job_id_of(tmp_path / "first")))
-    durable(place / "lineage/step-4-a" / RECORDED, msgspec.json.encode(Manifest(4, "a", (1,))))
+    durable(place / "lineage/step-4-a" / RECORDED, msgspec.json.encode(Seal(4, "a", (1,))))
     assert begins_with(place, tmp_path / "second") == ""
     saved_in(place, tmp_path / "second", 9)
     assert first_checkpoint(tmp_path / "first", place, None) == f"{place}/lineage/step-4-a"

@@ -7,8 +7,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from ftruntime.checkpoints import Manifest
-from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, fork_file, recorded
+from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, Seal, fork_file, recorded
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import last_written, next_run_number
 from ftruntime.checkpoints.runs import Run, write_run
@@ -20,7 +19,7 @@ from ftruntime.resume.first_checkpoint import first_checkpoint, loses_nothing
 def saved(run, step, kind=MILESTONE):
     path = run / f"step-{step}-0123abcd{kind}"
     path.mkdir(parents=True)
-    (path / RECORDED).write_bytes(msgspec.json.encode(Manifest(step, "0123abcd", (step,))))
+    (path / RECORDED).write_bytes(msgspec.json.encode(Seal(step, "0123abcd", (step,))))
     return path
 
 

@@ -8,10 +8,9 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._kept import protect
 from ftruntime.checkpoints._room import JobDisk
-from ftruntime.checkpoints.catalogue import METADATA, PREPARED, RECORDED, WITHDRAWN, durable, step_in
+from ftruntime.checkpoints.catalogue import METADATA, PREPARED, RECORDED, WITHDRAWN, Seal, durable, step_in
 from ftruntime.checkpoints.runs import Run, write_run
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Checkpoint, Written
@@ -25,7 +24,7 @@ def run_with(place, kinds, kept=3):
     write_run(folder, config.digest(), Run(config, job_id="own"))
     for step, kind in enumerate(kinds.split(), 1):
         path = folder / f"step-{step}-0123abcd{kind if kind.startswith('-') else ''}"
-        durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (step,))))
+        durable(path / RECORDED, msgspec.json.encode(Seal(step, "a", (step,))))
         if kind in ("kept", "early"):
             protect(path, is_early=kind == "early")
         elif kind == "withdrawn":

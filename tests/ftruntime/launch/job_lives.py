@@ -11,9 +11,8 @@ from random import Random
 import msgspec
 from msgspec.structs import replace
 
-from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._earlier_runs import keep_base, keep_finished
-from ftruntime.checkpoints.catalogue import METADATA, RECORDED, durable, recorded
+from ftruntime.checkpoints.catalogue import METADATA, RECORDED, Seal, durable, recorded
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import next_run_number, renew_note
 from ftruntime.checkpoints.object_path import location
@@ -145,7 +144,7 @@ class Life:
         step = (job.listed[-1] if job.listed else self.states[job.base]).step + 5
         lineage, ledger = f"{len(self.states):08x}", (len(self.states),)
         path = run / name_of(step, lineage, MILESTONE if self.random.random() < 0.1 else "")
-        durable(path / RECORDED, msgspec.json.encode(Manifest(step, lineage, ledger)))
+        durable(path / RECORDED, msgspec.json.encode(Seal(step, lineage, ledger)))
         self.states[path] = Origin(step, ledger)
         if path.name.endswith(MILESTONE):
             self.precious[path] = "milestone"

@@ -9,9 +9,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._earlier_runs import earlier_checkpoints
-from ftruntime.checkpoints.catalogue import METADATA, RECORDED, WITHDRAWN, durable, recorded, step_in
+from ftruntime.checkpoints.catalogue import METADATA, RECORDED, WITHDRAWN, Seal, durable, recorded, step_in
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import job_notes, next_run_number, note_job, renew_note
 from ftruntime.checkpoints.rotation import settle
@@ -74,7 +73,7 @@ class Pods:
         durable(self.run / "initial" / METADATA)
         for step, ending in (one if isinstance(one, tuple) else (one, "") for one in saves):
             listed.append(Checkpoint(f"step-{step}-{job_id[:8]}{ending}", step, "a", (step,)))
-            durable(self.run / listed[-1].name / RECORDED, msgspec.json.encode(Manifest(step, "a", (step,))))
+            durable(self.run / listed[-1].name / RECORDED, msgspec.json.encode(Seal(step, "a", (step,))))
             settle(self.run, [one for one in listed if one.rotates][-3:], 3)
         step = listed[-1].step if listed else self.origin.step + 1
         head = head_at(step, job_id, self.origin.step, checkpoints=tuple(listed))

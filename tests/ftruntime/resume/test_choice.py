@@ -15,9 +15,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._kept import protect
-from ftruntime.checkpoints.catalogue import RECORDED, durable
+from ftruntime.checkpoints.catalogue import RECORDED, Seal, durable
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.jobs import next_run_number
 from ftruntime.checkpoints.notes import write_note
@@ -77,7 +76,7 @@ def save(place, job_id, step=4, number=0, key=None, **more):
     path = Path(place, f"{job_id}-{number}", f"step-{step}-a").resolve()
     run = Run(JobConfig(), number=number, job_id=job_id, key=key or job_id, **more)
     write_run(path.parent, JobConfig().digest(), run)
-    durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
+    durable(path / RECORDED, msgspec.json.encode(Seal(step, "a", (1,))))
     return path
 
 

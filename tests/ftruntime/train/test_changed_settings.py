@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 import torch
 
-from ftruntime.checkpoints import BadCheckpoint, Manifest
-from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, durable
+from ftruntime.checkpoints import BadCheckpoint
+from ftruntime.checkpoints.catalogue import RECORDED, WITHDRAWN, Seal, durable
 from ftruntime.checkpoints.runs import Run, origin_of, read_run, write_run
 from ftruntime.protocol.config import JobConfig, Origin, Timeouts
 from ftruntime.protocol.errors import ConfigError
@@ -214,7 +214,7 @@ def test_without_a_store_the_latest_run_counts_and_not_the_highest_step(tmp_path
     def save(root, number, step):
         write_run(tmp_path / root, "digest", Run(JobConfig(origin=Origin(number, (1,))), {}, number))
         path = tmp_path / root / f"step-{step}-abc"
-        durable(path / RECORDED, msgspec.json.encode(Manifest(step, "abc", (step,))))
+        durable(path / RECORDED, msgspec.json.encode(Seal(step, "abc", (step,))))
         return path
 
     assert last_saved(tmp_path) is None

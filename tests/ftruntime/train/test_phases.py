@@ -7,7 +7,8 @@ import torch
 from msgspec.structs import replace
 
 from ftruntime.checkpoints import folder_of
-from ftruntime.checkpoints.phase_ends import PhaseEnd, own_end, write_earlier_ends, write_end
+from ftruntime.checkpoints.notes import write_note
+from ftruntime.checkpoints.phase_ends import EARLIER, END, PhaseEnd, own_end
 from ftruntime.driver.process import AGAIN
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import Steering
@@ -41,8 +42,8 @@ def me(tmp_path):
     ],
 )
 def test_a_phase_is_passed_begun_or_joined_by_where_the_job_is(me, folder, last, earlier, end, is_new):
-    write_end(me.checkpoints / "first", FIRST)
-    write_earlier_ends(me.checkpoints / "second", (FIRST,))
+    write_note(me.checkpoints / "first" / END, FIRST)
+    write_note(me.checkpoints / "second" / EARLIER, (FIRST,))
     phase = Phase(me, earlier)
     phase.locate(me.checkpoints / folder, last)
     assert (phase.end, phase.is_new) == (end, is_new)

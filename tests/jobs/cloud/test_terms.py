@@ -8,8 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from ftruntime.checkpoints import Manifest
-from ftruntime.checkpoints.catalogue import RECORDED, durable
+from ftruntime.checkpoints.catalogue import RECORDED, Seal, durable
 from ftruntime.checkpoints.inventory import choose_checkpoints
 from ftruntime.checkpoints.jobs import renew_note
 from ftruntime.checkpoints.runs import Run, write_run
@@ -76,7 +75,7 @@ def launch(folder, place, given=""):
 def save(place, term, step, run_number=0):
     path = place / term.job_id / f"step-{step}-a"
     write_run(path.parent, JobConfig().digest(), Run(JobConfig(), number=run_number, job_id=term.job_id))
-    durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
+    durable(path / RECORDED, msgspec.json.encode(Seal(step, "a", (1,))))
     return str(path)
 
 

@@ -9,9 +9,8 @@ from unittest import mock
 
 import msgspec
 
-from ftruntime.checkpoints import Manifest
 from ftruntime.checkpoints._kept import protect
-from ftruntime.checkpoints.catalogue import RECORDED, durable, step_in
+from ftruntime.checkpoints.catalogue import RECORDED, Seal, durable, step_in
 from ftruntime.checkpoints.inventory import choose_checkpoints, job_id_of
 from ftruntime.checkpoints.job_note import HookEffect, RecordedStep
 from ftruntime.checkpoints.jobs import are_separate, renew_note, withdraw_note
@@ -94,7 +93,7 @@ class Site:
         path = Path(place, f"{len(self._states):012x}", f"step-{step}-a")
         run = msgspec.structs.replace(run, config=config, number=number, key=key)
         write_run(path.parent, config.digest(), run)
-        durable(path / RECORDED, msgspec.json.encode(Manifest(step, "a", (1,))))
+        durable(path / RECORDED, msgspec.json.encode(Seal(step, "a", (1,))))
         self._states[str(path)] = Outcome(step, found.trained_by | {trial.experiment})
         if trial.fate == "finishes":
             protect(path)
