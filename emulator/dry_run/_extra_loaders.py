@@ -13,7 +13,6 @@ from typing import Final
 
 from ftruntime.driver.worker import Fed
 from ftruntime.train.feeds import Batch
-from ftruntime.train.feeds.bookmarks import Bookmarks
 from ftruntime.train.feeds.content import quick_fingerprint
 from ftruntime.train.feeds.iterated import _AUDITED_SHARDS, IteratedFeed
 from ftruntime.train.feeds.shard_reader import IDLE, ShardReader
@@ -38,7 +37,7 @@ class ExtraLoaders:
         """Return a reader that knows no bookmark, and has read ``shard`` up to its batch ``number``."""
         began_s = time.monotonic()
         try:
-            reader = self.feed._open_shard(shard, Bookmarks(None, 1))
+            reader = self.feed._open_shard(shard)
             reader.get(number)
         finally:
             self.spent_s += time.monotonic() - began_s

@@ -300,7 +300,7 @@ def publish(draft: Path, final: Path) -> None:
         os.rename(draft, final)
     except OSError as error:
         is_taken = error.errno in (errno.ENOTEMPTY, errno.EEXIST)
-        if _has_files(final) and (is_taken or whole(final)):
+        if _has_files(final) and (is_taken or not damage(final, HASHED_BYTES)):
             delete(draft)
         elif not is_taken and _is_half_moved(final):
             for file in sorted(draft.iterdir(), key=lambda file: file.name == PREPARED):
@@ -493,14 +493,9 @@ def step_in(checkpoint: Path) -> int:
     return int(named[1]) if named else 0
 
 
-def whole(path: Path) -> bool:
-    """Whether the checkpoint has all files that its ranks wrote, with matching checksums. Only the first
-    ``HASHED_BYTES`` of a large checkpoint are read."""
-    return not damage(path, HASHED_BYTES)
-
-
 def is_restorable(path: Path) -> bool:
-    """Whether the checkpoint is ``whole``, apart from frozen weights, which a script may have itself."""
+    """Whether the checkpoint has all its files, with matching checksums in the first ``HASHED_BYTES``. Frozen
+    weights are left out, since a script may have them itself."""
     return not damage(path, HASHED_BYTES, frozen_too=False)
 
 

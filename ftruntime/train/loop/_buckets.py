@@ -1,6 +1,7 @@
 """Writes gradients into their buckets, and hands each full bucket to the driver."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -17,6 +18,7 @@ from ._devices import GradientStreams
 from .loss_scale import Number, copy_scaled, is_one, multiply
 
 
+@dataclass(eq=False)
 class JobBuckets:
     """Describes this rank's buckets of gradients, for the whole job.
 
@@ -26,22 +28,17 @@ class JobBuckets:
                     serve as the reduced gradients of the only replica
     """
 
-    def __init__(
-        self,
-        groups: Sequence[Group],
-        place: ComputeMemory,
-        layout: ReplicaLayout,
-        losses: NamedLosses | None,
-        scaler: GradScaler | None = None,
-    ) -> None:
-        self.groups = groups
-        self.place = place
-        self.layout = layout
-        self.losses = losses
-        self.scaler = scaler
-        self.count = len(groups) + (len(losses.bucket_bytes) if losses else 0)
-        self.has_one_scale = False
-        self.gradient_streams = GradientStreams(torch.device("cpu" if place.on_cpu else place.device))
+    groups: Sequence[Group]
+    place: ComputeMemory
+    layout: ReplicaLayout
+    losses: NamedLosses | None
+    scaler: GradScaler | None = None
+    has_one_scale: bool = False
+
+    def __post_init__(self) -> None:
+        self.count = len(self.groups) + (len(self.losses.bucket_bytes) if self.losses else 0)
+        device = torch.device("cpu" if self.place.on_cpu else self.place.device)
+        self.gradient_streams = GradientStreams(device)
 
     def group(self, bucket: int) -> Group:
         return self.groups[bucket % len(self.groups)]

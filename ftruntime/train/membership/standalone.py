@@ -7,7 +7,7 @@ import secrets
 import socket
 import threading
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ftruntime.checkpoints import BadCheckpoint
 from ftruntime.control.leader_requests import tell_leaders
@@ -25,7 +25,6 @@ from ftruntime.wire.interface import local_address
 from .environment import Environment, environment
 from .restarts import Begun, Request, Restarts
 
-T = TypeVar("T")
 LOOPBACK: Final = "127.0.0.1"
 ANY_PORT: Final = 9  # for looking up a route; nothing is sent
 DAY_S: Final = 86_400.0
@@ -113,7 +112,7 @@ class Standalone:
         """Return the error that gives back the job which this start has taken. All ranks must call it."""
         return ConfigError(self._ask(lambda: self._restarts.refusal(why, is_other)))
 
-    def _ask(self, act: Callable[[], T]) -> T:
+    def _ask[T](self, act: Callable[[], T]) -> T:
         try:
             return at_first_rank(self._position, act)
         except (OSError, BadCheckpoint) as error:

@@ -10,7 +10,7 @@ import textwrap
 
 import pytest
 
-from ftruntime.checkpoints.catalogue import whole
+from ftruntime.checkpoints.catalogue import damage
 from tests.processes import free_port
 
 from .forked_scripts import FORKS, run_script, slurm
@@ -568,7 +568,7 @@ def test_trials_with_a_process_each_repeat_nothing(python, tmp_path):
         trials = [run_trial(python, tmp_path, number, **slurm(requeues)) for number in (0, 1)]
         assert [(one.status, *one.printed("began")) for one in trials] == [(0, step) for step in began]
         assert trials[0].printed("model") == first.printed("model")
-    assert whole(kept)
+    assert not damage(kept)
 
 
 @pytest.mark.parametrize("worker", ["threading.Thread", "multiprocessing.get_context('fork').Process"])
@@ -786,4 +786,4 @@ def test_the_scripts_frozen_weights_replace_a_damaged_file_if_they_are_the_same(
     assert "is damaged" in second.output and second.status == (0 if is_seeded else 2), second.output
     if is_seeded:
         assert second.printed("model") == python(write(tmp_path / "calm", **parts)).printed("model")
-        assert whole(*tmp_path.glob("checkpoints-*/*/step-8-*"))
+        assert not damage(*tmp_path.glob("checkpoints-*/*/step-8-*"))

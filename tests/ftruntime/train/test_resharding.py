@@ -186,10 +186,10 @@ def test_torch_loads_nothing_until_the_command_has_joined_the_indexes(small):
 def test_choosing_a_checkpoint_opens_only_the_files_that_fit_its_budget(small, monkeypatch):
     monkeypatch.setattr(catalogue, "HASHED_BYTES", (small / "__0_0.distcp").stat().st_size)
     with opened_in(small) as opened:
-        assert catalogue.whole(small)
+        assert catalogue.is_restorable(small)
     assert {file.name for file in opened} == {"format.json", "sums-00000.json", "__0_0.distcp"}
     (small / "__7_0.distcp").unlink()
-    assert not catalogue.whole(small)
+    assert not catalogue.is_restorable(small)
 
 
 def test_a_search_for_checkpoints_does_not_look_into_them(small):
