@@ -225,6 +225,7 @@ class Restarts:
             description=own,
             process=process.name,
             key=then.key,
+            goes_on=then.goes_on,
             exported=then.exported,
             parent=parent or then.parent,
             started_unix_s=then.started_unix_s or time.time(),

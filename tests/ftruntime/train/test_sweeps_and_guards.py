@@ -130,6 +130,16 @@ def test_a_rerun_takes_a_finished_trial_only_if_a_later_one_was_interrupted(pyth
     assert again.printed("began") == [began], again.output
 
 
+def test_a_later_trial_stays_interrupted_if_its_restart_dies_before_the_loop(python, tmp_path):
+    rest = 'if Path("dies").exists(): sys.exit(1)\nfor step in job.steps(until=6): sys.exit(1)'
+    (tmp_path / "train.py").write_text(SWEEP.format(penalty="cfg", more="job=name") + LATER + rest)
+    python(tmp_path)
+    (tmp_path / "dies").touch()
+    python(tmp_path)
+    again = python(tmp_path)
+    assert again.printed("began") == ["6"], again.output
+
+
 LOOP = """
 import copy, torch, fthsdp
 from torch import nn
