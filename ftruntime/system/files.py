@@ -78,5 +78,5 @@ def write_atomic(path: Path, content: bytes) -> None:
 
 def remove_result(path: Path | None) -> None:
     """Delete an earlier output, which must not pass for the next. ``/dev/null`` and ``/dev/stdout`` stay."""
-    if path is not None and path.is_file(follow_symlinks=False):
+    if path is not None and path.is_file() and str(path.parent) not in ("/dev", "/dev/fd", "/proc/self/fd"):
         path.unlink()

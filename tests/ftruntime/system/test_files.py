@@ -1,6 +1,7 @@
 """Files read alike in whichever encoding their editor has saved them."""
 
 import os
+from pathlib import Path
 
 import pytest
 
@@ -34,11 +35,12 @@ def test_settings_and_schedules_are_read(tmp_path, encoding):
     assert faultinject.load(schedule).faults[0].rank == (1, 0)
 
 
-def test_an_earlier_result_is_removed_but_no_device_or_link_to_one(tmp_path):
-    result, pipe, link = (tmp_path / name for name in ("out.json", "null", "stdout"))
+def test_an_earlier_result_is_removed_but_no_device_or_open_output(tmp_path):
+    result, pipe, link, log = (tmp_path / name for name in ("out.json", "null", "latest.json", "log"))
     result.write_text("{}")
     os.mkfifo(pipe)
-    link.symlink_to(result)
-    for path in (link, pipe, result, tmp_path / "missing", None):
-        remove_result(path)
-    assert sorted(tmp_path.iterdir()) == [pipe, link]
+    with log.open("w") as output:
+        link.symlink_to(log)
+        for path in (link, pipe, result, Path(f"/dev/fd/{output.fileno()}"), tmp_path / "missing", None):
+            remove_result(path)
+    assert sorted(tmp_path.iterdir()) == [log, pipe]
