@@ -62,9 +62,11 @@ def second_batches(monkeypatch):
         run.gathers += 1
         return gathered(value)
 
+    def reduced_each(own, merge, _operation):
+        return list(map(merge, *gathered(own)))
+
     run.gathers = 0
-    monkeypatch.setattr(torch.distributed, "all_reduce", lambda own: own.copy_(sum(gathered(own.clone()))))
-    monkeypatch.setattr(replica_collectives, "_device", lambda group: "cpu")
+    monkeypatch.setattr(replica_collectives, "_reduced_each", reduced_each)
     monkeypatch.setattr(agreement, "gathered", reported)
     monkeypatch.setattr(agreement, "largest", lambda value: max(gathered(value)))
     return run
