@@ -49,9 +49,10 @@ def holder(request, tmp_path, monkeypatch):
 
 
 @pytest.mark.real_time
-def test_a_job_is_free_only_once_its_process_is_killed(holder, tmp_path):
+def test_a_job_is_free_only_once_its_process_is_killed(holder, tmp_path, monkeypatch):
     child = holder(leaves=False)
     is_free = Sign(tmp_path, "a").is_free()
+    monkeypatch.setattr("ftruntime.resume.alive.DYING_S", 30)  # freeing its memory comes before its lock
     os.kill(child, signal.SIGKILL)
     assert not is_free and Sign(tmp_path, "a").is_free()
 
