@@ -10,7 +10,7 @@ import dataclasses
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, TypeGuard
+from typing import Final, NamedTuple
 
 import torch
 
@@ -41,7 +41,6 @@ from .transport.wire import (
     Wire,
     WireError,
     WireEvent,
-    WireMessage,
     encode,
 )
 from .transport.wire_errors import error_class, is_dead, is_disconnect
@@ -56,10 +55,6 @@ class LateWrite(NamedTuple):
     peer: MemberId
     round: Round
     slot: int
-
-
-def _is_later_probe(message: WireMessage, round: Round) -> TypeGuard[Probe]:
-    return isinstance(message, Probe) and message.round > round
 
 
 class Communicator:
@@ -268,8 +263,9 @@ class Communicator:
             for event in events:
                 if not self._handle_outside_round(event):
                     exchange.see(event, self._clock())
-                elif isinstance(event, Heard) and _is_later_probe(event.word, exchange.round):
-                    exchange.probed_from(event.peer, event.word.round, self._clock())
+                elif isinstance(event, Heard) and isinstance(event.word, Probe):
+                    if event.word.round > exchange.round:
+                        exchange.probed_from(event.peer, event.word.round, self._clock())
             moved = exchange.turn(self._clock()) or bool(events)
             events = []
             if exchange.failure is not None:

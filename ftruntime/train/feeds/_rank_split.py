@@ -58,7 +58,9 @@ def for_rank(loader: DataLoader[Any], part: int, ranks: int) -> tuple[DataLoader
         elif is_from(one, "streaming") and hasattr(one, "_parallel_rank_world"):
             _detach_mosaic(one)
             loader, is_known = own, one._parallel_rank_world.num_ranks > 1
-        elif is_from(one, "webdataset") and any(map(_refuses_ranks, getattr(one, "pipeline", ()))):
+        elif is_from(one, "webdataset") and any(
+            getattr(stage, "__name__", "") == "single_node_only" for stage in getattr(one, "pipeline", ())
+        ):
             raise ConfigError(
                 "WebDataset's default nodesplitter refuses several ranks, also under torchrun: give it "
                 "nodesplitter=None or nodesplitter=webdataset.split_by_node"
@@ -77,10 +79,6 @@ def reads_first_share(loader: Any) -> bool:
 
 def _is_litdata_world(one: Any) -> bool:
     return is_from(one, "litdata") and hasattr(one, "global_rank") and one.world_size > 1
-
-
-def _refuses_ranks(stage: Any) -> bool:
-    return getattr(stage, "__name__", "") == "single_node_only"
 
 
 def _detach_mosaic(dataset: Any) -> None:
