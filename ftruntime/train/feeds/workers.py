@@ -65,15 +65,23 @@ def _start_worker(rank_pid: int, worker_init_fn: Callable[[int], None] | None, w
     # A dataset may count on being pickled, which would open its files and connections anew.
     is_fork = isinstance(multiprocessing.current_process(), ForkProcess)
     has_peers = is_fork and getattr(get_worker_info(), "num_workers", 0) > 1
-    shared = {one.fd for one in psutil.Process().net_connections("tcp")} if has_peers else set()
     for file in open_files():
-        is_read = stat.S_ISREG(file.status.st_mode) and file.flags & os.O_ACCMODE == os.O_RDONLY
-        if is_read or file.descriptor in shared:
-            with contextlib.suppress(OSError):  # it cannot be opened again
+        mode = file.status.st_mode
+        is_read = stat.S_ISREG(mode) and (has_peers or file.flags & os.O_ACCMODE == os.O_RDONLY)
+        with contextlib.suppress(OSError):  # it is not connected, or cannot be opened again
+            if is_read or (has_peers and stat.S_ISSOCK(mode) and _has_server(file)):
                 unshare(file)
     threading.Thread(target=_exit_with_rank, args=(rank_pid,), daemon=True).start()
     if worker_init_fn is not None:
         worker_init_fn(worker)
+
+
+def _has_server(file: OpenFile) -> bool:
+    """Whether a socket is connected to a server, other than torch's for shared memory, which workers need."""
+    # Without SOCK_NONBLOCK, a default timeout of the script would make the rank's socket non-blocking.
+    with socket.socket(type=socket.SOCK_NONBLOCK, fileno=os.dup(file.descriptor)) as own:
+        is_stream = own.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM
+        return is_stream and bool(peer := own.getpeername()) and "torch-shm-dir" not in str(peer)
 
 
 def _exit_with_rank(rank_pid: int) -> None:

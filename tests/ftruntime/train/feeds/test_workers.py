@@ -89,6 +89,7 @@ def test_a_slow_batch_arrives_after_sigterm_to_all_processes(method):
     assert list(batches) == [worker.pid]
 
 
+@pytest.mark.slow
 def test_the_background_reader_starts_workers_after_its_rank_has():
     def make(shard, shards):
         return DataLoader(range(shard, 256, shards), num_workers=1, multiprocessing_context="forkserver")
@@ -227,14 +228,14 @@ def test_an_epoch_may_leave_shared_memory_alone():
 class Records:
     """Is right in a plain loop, where Python pickles it for each worker."""
 
-    def __init__(self, path):
-        self.__setstate__(path)
+    def __init__(self, path, mode):
+        self.__setstate__((path, mode))
 
     def __getstate__(self):
-        return self.file.name
+        return self.file.name, self.file.mode
 
-    def __setstate__(self, path):
-        self.file = Path(path).open("rb", buffering=0)  # noqa: SIM115
+    def __setstate__(self, state):
+        self.file = Path(state[0]).open(state[1], buffering=0)  # noqa: SIM115
 
     def __len__(self):
         return 8
@@ -245,35 +246,60 @@ class Records:
         return int.from_bytes(self.file.read(1))
 
 
-def test_each_worker_has_its_own_offset_in_an_open_file(tmp_path):
+@pytest.mark.parametrize("mode", ["rb", "r+b"])
+def test_each_worker_has_its_own_offset_in_an_open_file(tmp_path, mode):
     (tmp_path / "rows").write_bytes(bytes(range(8)))
-    dataset = Records(tmp_path / "rows")
+    dataset = Records(tmp_path / "rows", mode)
     with dataset.file, closing(FedJob(lambda: DataLoader(dataset, 2, num_workers=2), 1)) as job:
         assert job.run(2).values() == [*range(8)]
 
 
 class Served:
-    """Its rows are the port of its connection. Like an HTTP client, it replaces one that is closed."""
+    """Its rows tell its connections apart. Like an HTTP client, it replaces one that is closed."""
 
     def __init__(self, server):
-        self.server = server
-        self.connection = socket.create_connection(server)
+        self.server = server.family, server.getsockname()
+        self.connect()
+
+    def connect(self):
+        self.connection = socket.socket(self.server[0])
+        self.connection.connect(self.server[1])
 
     def __len__(self):
         return 8
 
     def __getitem__(self, index):
         if select.select([self.connection], [], [], 0)[0]:
-            self.connection = socket.create_connection(self.server)
-        return self.connection.getsockname()[1]
+            self.connect()
+        return os.fstat(self.connection.fileno()).st_ino
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_no_two_workers_share_a_connection(workers):
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        dataset = Served(server.getsockname())
+@pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_UNIX], ids=["tcp", "unix"])
+def test_no_two_workers_share_a_connection(family, workers):
+    address = ("127.0.0.1", 0) if family == socket.AF_INET else ""  # Linux chooses a name
+    with socket.create_server(address, family=family) as server:
+        dataset = Served(server)
         loader = DataLoader(dataset, 2, num_workers=workers)
         tie_workers(loader)
         with dataset.connection:
-            ports = {port for batch in loader for port in batch.tolist()}
-            assert len(ports) == workers and (dataset[0] in ports) == (workers == 1)
+            used = {one for batch in loader for one in batch.tolist()}
+            assert len(used) == workers and (dataset[0] in used) == (workers == 1)
+
+
+SHARES_BY_NAME = """
+import os, socket, torch
+from ftruntime.train.feeds.workers import tie_workers
+torch.multiprocessing.set_sharing_strategy("file_system")
+rows, ends = torch.arange(8).share_memory_(), socket.socketpair()
+socket.setdefaulttimeout(30)
+loader = torch.utils.data.DataLoader(rows, 2, num_workers=2)
+tie_workers(loader)
+assert torch.cat([*loader, *loader]).tolist() == [*range(8)] * 2
+assert os.get_blocking(ends[0].fileno())
+"""
+
+
+@pytest.mark.slow
+def test_workers_keep_torchs_manager_of_shared_memory_and_leave_sockets_blocking():
+    subprocess.run([sys.executable, "-c", SHARES_BY_NAME], check=True, timeout=120)
