@@ -69,7 +69,8 @@ class Scheduler:
                 is_trained = self._launch(launch)
         if not self.judge.is_broken and self.judge.calm_steps < self._history.calm_steps:
             until = launch.until + self._history.calm_steps
-            is_trained = self._launch(replace(launch, until=until, changes=(), requeues=True, faults=()))
+            edit = tuple(one for one in launch.changes if one == "comment")  # dropping it would be another
+            is_trained = self._launch(replace(launch, until=until, changes=edit, requeues=True, faults=()))
         if not self.judge.is_broken and is_trained:
             self.judge.check_folder()
 

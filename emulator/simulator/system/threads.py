@@ -113,7 +113,7 @@ def _hash(thread: threading.Thread) -> int:
 
 
 def _ident() -> int:
-    return kernel.task.ident if kernel.is_inside else 1
+    return kernel.task.ident if kernel.is_inside else _REAL_THREAD.ident or 1
 
 
 def _frames() -> dict[int, FrameType]:
