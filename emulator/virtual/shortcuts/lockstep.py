@@ -412,7 +412,8 @@ def _plain(due: Due, party: Party) -> Plain | None:
             if process not in shares:
                 return None
             if type(event) is m.Chunk:
-                events.append((process.address[0], -1, _without_data(event)))
+                without_data = m.Chunk(event.round, event.incarnation, event.seq, event.push)
+                events.append((process.address[0], -1, without_data))
             elif type(event) is e.Received and _heard_in_ring(event.message, shares[process]):
                 events.append((process.address[0], event.source[0], event.message))
             elif type(event) is e.BucketReady and _ready_in_ring(event, process, shares[process]):
@@ -426,10 +427,6 @@ def _plain(due: Due, party: Party) -> Plain | None:
 def _ready_in_ring(event: e.BucketReady, process: Process, share: Share | None) -> bool:
     """Whether ``event`` belongs to the round that the rank is reducing, or to a stopped backward pass."""
     return process.computing != event.round or (share is not None and share.plan.round == event.round)
-
-
-def _without_data(chunk: m.Chunk) -> m.Chunk:
-    return m.Chunk(chunk.round, chunk.incarnation, chunk.seq, chunk.push)
 
 
 def _heard_in_ring(message: m.Message, share: Share | None) -> bool:

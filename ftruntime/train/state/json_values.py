@@ -16,11 +16,9 @@ def is_json(content: bytes) -> bool:
 def from_json(content: bytes) -> list[Any]:
     """Decode ``content`` into the parameter groups' hyperparameters, then each object's state_dict."""
     groups, states = json.loads(content, object_hook=_numbered)
-    return [[{key: _in_tuples(value) for key, value in group.items()} for group in groups], *states]
-
-
-def _in_tuples(value: Any) -> Any:
-    return tuple(value) if isinstance(value, list) else value
+    for group in groups:
+        group.update({key: tuple(value) for key, value in group.items() if isinstance(value, list)})
+    return [groups, *states]
 
 
 def _numbered(found: dict[str, Any]) -> dict[Any, Any]:
