@@ -53,6 +53,7 @@ class _Caller:
                 future.set_result(call())
             except BaseException as error:  # pytest's skip is no Exception
                 future.set_exception(error)
+        sys.setprofile(None)  # a thread that ends with one breaks the tracing of instructions in all others
 
 
 class Ring:

@@ -5,6 +5,7 @@ import itertools
 import signal
 import sys
 import textwrap
+import threading
 
 import pytest
 from tqdm import tqdm
@@ -20,6 +21,12 @@ WRAPPERS = [
     lambda steps: tqdm(steps, disable=True),
     lambda steps: (one for one in steps),
 ]
+
+
+@pytest.fixture(autouse=True)
+def no_profile_function():
+    """A hung thread of an earlier test may have one, and Python 3.14 then skips traced instructions."""
+    threading.setprofile_all_threads(None)
 
 
 def steps_that_note(events):
