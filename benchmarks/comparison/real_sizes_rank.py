@@ -67,7 +67,7 @@ def trainer_of(tensors: int, **more: Any) -> tuple[Any, nn.Module, float]:
 def update(tensors: int) -> dict[str, float]:
     from fthsdp import replica_mesh
 
-    job, model, _ = trainer_of(tensors)
+    job, model, _ = trainer_of(tensors, may_reset=["plain", "optimizer"])  # they are only timed
     plain, optimizer = model_of(tensors, replica_mesh())
     ours: list[float] = []
     theirs: list[float] = []

@@ -25,7 +25,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
-from fthsdp import Trainer, replica_mesh
+from fthsdp import Trainer, job_size, replica_mesh
 
 SETTINGS = json.loads(Path("settings.json").read_text())
 HABITS, IS_STOCK, REPLICAS = sys.argv[1], sys.argv[2] == "stock", int(sys.argv[3])
@@ -209,7 +209,7 @@ def fine_tune(model: Any) -> None:
         report_to=[],
         disable_tqdm=True,
     )
-    assert arguments.world_size == dist.get_world_size()
+    assert arguments.world_size * (1 if IS_STOCK else REPLICAS) == job_size().data_ranks
     clock.begin_step(0)
     rows = [
         {"x": x, "labels": torch.arange(8).where(torch.arange(8) <= 1 + at % 7, -100)}
