@@ -77,6 +77,10 @@ def write_atomic(path: Path, content: bytes) -> None:
 
 
 def remove_result(path: Path | None) -> None:
-    """Delete an earlier output, which must not pass for the next. ``/dev/null`` and ``/dev/stdout`` stay."""
-    if path is not None and path.is_file() and str(path.parent) not in ("/dev", "/dev/fd", "/proc/self/fd"):
-        path.unlink()
+    """Delete an earlier output, which must not pass for the next. ``/dev/stdout`` and links to it stay."""
+    if path is not None and path.is_file():
+        targets = [path]
+        while targets[-1].is_symlink():
+            targets.append(targets[-1].parent / targets[-1].readlink())
+        if {"/dev", "/dev/fd", "/proc/self/fd"}.isdisjoint(os.path.abspath(one.parent) for one in targets):
+            path.unlink()

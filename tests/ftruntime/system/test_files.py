@@ -44,3 +44,15 @@ def test_an_earlier_result_is_removed_but_no_device_or_open_output(tmp_path):
         for path in (link, pipe, result, Path(f"/dev/fd/{output.fileno()}"), tmp_path / "missing", None):
             remove_result(path)
     assert sorted(tmp_path.iterdir()) == [log, pipe]
+
+
+@pytest.mark.parametrize("folder", ["/dev/fd", "/proc/self/fd"])
+def test_a_link_to_an_open_output_stays(tmp_path, folder):
+    log, link, outer = (tmp_path / name for name in ("log", "stdout", "out.json"))
+    with log.open("w") as output:
+        link.symlink_to(f"{folder}/{output.fileno()}")
+        outer.symlink_to(link.name)
+        remove_result(outer)
+        remove_result(link)
+        outer.write_text("{}")
+    assert outer.is_symlink() and link.is_symlink() and log.read_text() == "{}"
