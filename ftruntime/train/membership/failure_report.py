@@ -226,8 +226,8 @@ class _Unwinding:
 
     def follow(self) -> None:
         if sys.gettrace() is None and not sys.is_finalizing():  # a debugger or coverage may be tracing
+            sys.settrace(self._at_call)  # first, or beside a profiler Python would trace no instructions
             self._trace_frames(self._at_instruction)
-            sys.settrace(self._at_call)
 
     def _trace_frames(self, function: Callable[[FrameType, str, object], Any] | None) -> None:
         for frame in self._frames:

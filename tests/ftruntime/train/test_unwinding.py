@@ -1,11 +1,13 @@
 """The error that ends a loop is seen, and the loop is closed, before the script handles that error."""
 
 import contextlib
+import cProfile
 import itertools
 import signal
 import sys
 import textwrap
-import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import FunctionType
 
 import pytest
 from tqdm import tqdm
@@ -23,10 +25,18 @@ WRAPPERS = [
 ]
 
 
-@pytest.fixture(autouse=True)
-def no_profile_function():
-    """A hung thread of an earlier test may have one, and Python 3.14 then skips traced instructions."""
-    threading.setprofile_all_threads(None)
+@pytest.fixture(params=["no profiler", "cProfile", "a thread's profile function"])
+def profiler(request):
+    if request.param == "cProfile":
+        with cProfile.Profile():
+            yield
+    elif request.param == "no profiler":
+        yield
+    else:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(sys.setprofile, lambda *event: None).result()
+            yield
+            thread.submit(sys.setprofile, None).result()
 
 
 def steps_that_note(events):
@@ -74,8 +84,8 @@ def in_callee(make, events):
 
 @pytest.mark.parametrize("wrap", WRAPPERS)
 @pytest.mark.parametrize("script", [in_try, in_with, in_callee])
-def test_the_error_is_seen_before_the_loop_is_closed(script, wrap):
-    events = []
+def test_the_error_is_seen_before_the_loop_is_closed(script, wrap, profiler):
+    events, script = [], FunctionType(script.__code__.replace(), globals())  # as if never traced
     with pytest.raises(ZeroDivisionError):
         script(lambda: wrap(steps_that_note(events)), events)
     assert events == [ZeroDivisionError, "closed", "dropped", "handled"] and sys.gettrace() is None
