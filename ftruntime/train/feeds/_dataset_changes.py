@@ -70,7 +70,7 @@ class DatasetChanges:
         """Return a function that takes back what is changed from now on, as far as ``listing`` sees it."""
         values = [self._dataset, *_attributes_in(self._dataset).values()]
         owners = [*values, *(entry for value in values for entry in _entries_of(value))]
-        parts = [*values, *map(_variables_of, owners)]
+        parts = [*values, *map(variables_of, owners)]
         saved = [(part, content) for part in parts if (content := _content_of(part)) is not None]
         noted = set(self._assigned), self._can_mark
 
@@ -87,22 +87,7 @@ def glimpse(dataset: Any) -> dict[str, Any]:
     return {name: _glimpse_of(value, _DEPTH) for name, value in _attributes_in(dataset).items()}
 
 
-@contextmanager
-def no_shared_writes(dataset: Any) -> Iterator[None]:
-    """Raise ConfigError if the block, which begins epochs, writes to a tensor that all workers would hold."""
-    held = _attributes_in(dataset).items()
-    tensors = [(name, t) for name, value in held for t in (value, *_entries_of(value)) if _is_plain(t)]
-    shared = [(name, t, t._version) for name, t in tensors if t.is_shared() and not t.is_inference()]
-    yield
-    for name, tensor, version in shared:
-        if tensor._version != version:
-            raise ConfigError(
-                f"each epoch writes to the dataset's {name}, which is in shared memory, so one worker would "
-                "change the rows of another: assign a new tensor in set_epoch"
-            )
-
-
-def _is_plain(value: Any) -> bool:
+def is_plain(value: Any) -> bool:
     return type(value) is Tensor and value.is_cpu and value.layout == strided and not value.is_nested
 
 
@@ -115,10 +100,10 @@ def confirm_repeat(dataset: Any, epoch: int, enter: Callable[[int], object], own
     for name, found in glimpse(dataset).items():
         if found != expected.get(name):
             raise ConfigError(
-                f"{owner} gives the dataset another {name} each time that epoch {epoch} begins, so replicas "
-                "would repeat and skip rows: compute it in set_epoch from the epoch alone, as in "
-                "rows = random.Random(epoch).sample(all_rows, len(all_rows)). If the rows may differ, pass "
-                'config={"same_data": False}'
+                f"{owner} leaves another value in the dataset's {name!r} each time that epoch {epoch} "
+                "begins. If the rows depend on it, replicas would repeat and skip rows: compute it in "
+                "set_epoch from the epoch alone, as in rows = random.Random(epoch).sample(all_rows, "
+                'len(all_rows)). If they do not, or may differ, pass config={"same_data": False}'
             )
 
 
@@ -128,7 +113,7 @@ def confirm_own_epoch(dataset: Any, epoch: int) -> None:
     with seeded():
         for number in range(epoch + 1):
             dataset.set_epoch(number)
-        confirm_repeat(dataset, epoch, dataset.set_epoch, "the dataset's set_epoch")
+        confirm_repeat(dataset, epoch, dataset.set_epoch, "set_epoch")
 
 
 def _glimpse_of(value: Any, depth: int) -> Any:
@@ -136,7 +121,7 @@ def _glimpse_of(value: Any, depth: int) -> Any:
         return value if isinstance(value, str) else repr(value)  # NaN differs from itself
     if type(value).__module__.startswith("pandas") and hasattr(value, "iloc"):
         value = value.iloc[_spread(value)].to_numpy().tolist()
-    if (_is_plain(value) or type(value) is np.ndarray) and all(value.shape):
+    if (is_plain(value) or type(value) is np.ndarray) and all(value.shape):
         middle = (size // 2 for size in value.shape[1:])
         value = value[_spread(value), *middle].tolist() if value.ndim else [value.item()]
     entries = _entries_of(list(value[_spread(value)]) if isinstance(value, tuple) else value) if depth else []
@@ -167,7 +152,7 @@ def _put_back(part: Any, content: Any) -> None:
         part[:] = content
 
 
-def _variables_of(owner: Any) -> Any:
+def variables_of(owner: Any) -> Any:
     with suppress(AttributeError):
         return None if isinstance(owner, ModuleType) else object.__getattribute__(owner, "__dict__")
     return None
@@ -176,7 +161,7 @@ def _variables_of(owner: Any) -> Any:
 def _attributes_in(owner: Any, depth: int = _DEPTH) -> dict[str, Any]:
     """Return the attributes of ``owner``, and of the objects in these, by their dotted names."""
     found: dict[str, Any] = {}
-    for name, value in list((_variables_of(owner) or {}).items()):
+    for name, value in list((variables_of(owner) or {}).items()):
         found[name] = value
         if depth:
             found |= {f"{name}.{inner}": one for inner, one in _attributes_in(value, depth - 1).items()}

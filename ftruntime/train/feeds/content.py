@@ -79,9 +79,8 @@ def _tensor_pieces(tensor: torch.Tensor) -> Iterator[Any]:
         yield from _tensor_pieces(part)
 
 
-def attributes_of(roots: list[Any]) -> str:
-    """Return a hash that changes if an attribute of ``roots``, or of an object near them, is assigned. It
-    means nothing in another process."""
+def objects_near(roots: list[Any]) -> list[Any]:
+    """Return ``roots``, their attributes and first items, theirs in turn, and the containers' lengths."""
     found = list(roots)
     for one in islice(found, _MOST_OBJECTS):  # the list grows, with the nearest objects first
         if type(one) in (list, tuple, dict):
@@ -89,7 +88,7 @@ def attributes_of(roots: list[Any]) -> str:
         elif not isinstance(one, ModuleType):
             with suppress(AttributeError):
                 found += [*object.__getattribute__(one, "__dict__").values()]
-    return str(hash(tuple(repr(one) if type(one) in (int, float) else id(one) for one in found)))
+    return found
 
 
 def sampled[Key](read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:

@@ -19,6 +19,7 @@ from ._dataset_changes import DatasetChanges, confirm_repeat, glimpse
 from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of, with_plain_indices
 from ._progress import Progress
 from ._sampler_shares import AllShares, batches_of, has_length, set_epoch, with_shares
+from ._shared_memory import writes_to_copies
 from ._whole_batches import WholeBatches
 from .content import fingerprint, seeded
 from .shards import SHARDED
@@ -69,6 +70,7 @@ class DatasetEpoch:
     def __init__(self, sampler: Any, dataset: Any) -> None:
         self._unused, self._dataset = sampler, dataset
         self.number = 0  # that any copy of the sampler was last given in this process
+        self.has_workers = False
 
     @cached_property
     def _sampler(self) -> Any:
@@ -80,7 +82,8 @@ class DatasetEpoch:
 
     def begin(self, epoch: int, listing_seed: int | None) -> None:
         self.number = epoch
-        with suppress(Exception), seeded(epoch):  # it may raise anything if it misses an epoch
+        # It may raise anything if it misses an epoch.
+        with writes_to_copies(self._dataset, self.has_workers), suppress(Exception), seeded(epoch):
             set_epoch(self._sampler, epoch)
             if listing_seed is not None:
                 with seeded(listing_seed, epoch):
@@ -358,7 +361,8 @@ class ReplayedOrder:
         sampler = cursor.sampler
         self.dataset_epoch.number = cursor.epoch
         before = self._confirms_changes and glimpse(self._dataset)
-        with self._changes.listing(cursor.epoch):
+        copies = writes_to_copies(self._dataset, self.dataset_epoch.has_workers)
+        with self._changes.listing(cursor.epoch), copies:
             set_epoch(sampler, cursor.epoch)
             told = self._confirms_changes and glimpse(self._dataset)
             with seeded(self.seed, cursor.epoch):

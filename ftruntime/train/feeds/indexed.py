@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
-from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset, get_worker_info
 
 from ftruntime.data.order import Striping, random_bits
 from ftruntime.observe import say
@@ -23,14 +23,15 @@ from ftruntime.protocol.ledger import Ledger, SampleRange, exhausted
 from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
-from ._dataset_changes import confirm_own_epoch, no_shared_writes
+from ._dataset_changes import confirm_own_epoch
 from ._epoch_marks import EpochMarks
 from ._pass_order import PassOrder
 from ._sampler_shares import REMEDY, confirmed
 from ._sampler_values import SamplerValues, has_values
+from ._shared_memory import no_shared_writes, writes_to_copies
 from ._whole_batches import DIGEST, KEYS, WholeBatches
 from .agreement import Agreement
-from .content import attributes_of, fingerprint, own_draws, reseed, sampled, seeded
+from .content import fingerprint, objects_near, own_draws, reseed, sampled, seeded
 from .custom_sampler import DatasetEpoch, Excerpt, ReplayedOrder
 from .damage import Damage, DamageLimit, SampleError, read_or_damage
 from .feed import OF_SAMPLER, Batch, Feed, FeedState, Share, runs_of, with_identity
@@ -394,6 +395,7 @@ class IndexedFeed(Feed):
         if isinstance(order, ReplayedOrder):
             self._margin = _NEAR_STEPS * config.replicas * config.samples_per_step
             order.near = order.size + self._margin
+            order.dataset_epoch.has_workers = self._loader.num_workers > 0
             order.marks = self._marks(order, checkpoints, writes=share.part == 0)
             layout, is_first = WholeBatches.stored_in(self.state.values), share.replica == share.part == 0
             if is_first and layout and order.whole and layout.drops_last != order.whole.drops_last:
@@ -562,7 +564,9 @@ class IndexedFeed(Feed):
         self._agreement = agreement
 
     def _present_attributes(self) -> str:
-        return attributes_of([self._loader.dataset, self._loader.collate_fn])
+        """Return a hash that changes if an attribute is assigned. It means nothing in another process."""
+        found = objects_near([self._loader.dataset, self._loader.collate_fn])
+        return str(hash(tuple(repr(one) if type(one) in (int, float) else id(one) for one in found)))
 
     def reread(self, ranges: Sequence[SampleRange]) -> list[Batch]:
         """Return the batches of samples that another replica trains. Unreadable ones are left out silently,
@@ -776,9 +780,10 @@ class _Reader:
             if self.dataset_epoch is not None and order is not self._order and isinstance(order, Excerpt):
                 self.dataset_epoch.enter(epoch, order.listing_seed)
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
-                if epoch == 1 and self.confirms_changes:  # the first epoch may leave the dataset as it is
-                    confirm_own_epoch(self._dataset, epoch)
-                self._dataset.set_epoch(epoch)
+                with writes_to_copies(self._dataset, get_worker_info() is not None):
+                    if epoch == 1 and self.confirms_changes:  # the first may leave the dataset as it is
+                        confirm_own_epoch(self._dataset, epoch)
+                    self._dataset.set_epoch(epoch)
             self._epoch = epoch
             given: list[Any] = [index for _, index in located if index is not None]  # None leaves a gap
             if indices := list(chain(*given)) if self._order.of_batches else given:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
+from ._shared_memory import VALUES, copy_of_value
 from .workers import start_method, tied
 
 Read = Callable[[Any], Any]
@@ -124,6 +125,8 @@ class _PrivateReader(_WorkerReader):
 
 class _CopyingPickler(ForkingPickler):
     def reducer_override(self, value: Any) -> Any:
+        if issubclass(type(value), VALUES) and hasattr(value, "replaced"):  # multiprocessing cannot pickle it
+            return copy_of_value, (value.replaced, bytes(value))
         if type(value) is not torch.UntypedStorage or value.device.type != "cpu" or value.is_shared():
             return NotImplemented
         return _storage_of, (torch.empty(0, dtype=torch.uint8, device="cpu").set_(value).numpy(),)

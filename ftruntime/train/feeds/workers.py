@@ -7,6 +7,7 @@ for new processes.
 
 import contextlib
 import fcntl
+import io
 import multiprocessing
 import os
 import signal
@@ -20,6 +21,8 @@ from typing import Any, NamedTuple
 
 import psutil
 from torch.utils.data import DataLoader, get_worker_info
+
+from .content import objects_near
 
 _RANK_POLL_SECONDS = 0.2
 
@@ -66,14 +69,26 @@ def _start_worker(rank_pid: int, worker_init_fn: Callable[[int], None] | None, w
     is_fork = isinstance(multiprocessing.current_process(), ForkProcess)
     has_peers = is_fork and getattr(get_worker_info(), "num_workers", 0) > 1
     for file in open_files():
-        mode = file.status.st_mode
-        is_read = stat.S_ISREG(mode) and (has_peers or file.flags & os.O_ACCMODE == os.O_RDONLY)
+        mode, only_reads = file.status.st_mode, file.flags & os.O_ACCMODE == os.O_RDONLY
+        is_read = stat.S_ISREG(mode) and (only_reads or (has_peers and not _is_log(file, rank_pid)))
         with contextlib.suppress(OSError):  # it is not connected, or cannot be opened again
             if is_read or (has_peers and stat.S_ISSOCK(mode) and _has_server(file)):
                 unshare(file)
     threading.Thread(target=_exit_with_rank, args=(rank_pid,), daemon=True).start()
     if worker_init_fn is not None:
         worker_init_fn(worker)
+
+
+def _is_log(file: OpenFile, rank_pid: int) -> bool:
+    """Whether ``file`` stands at its end and has changed since the rank began, as a log whose writers need
+    one offset. A new file of rows may too, but then its dataset has a way to pickle open files."""
+    began_s = psutil.Process(rank_pid).create_time() - 2  # Linux gives the time of its boot in whole seconds
+    if file.offset < file.status.st_size or file.status.st_mtime < began_s:
+        return False
+    near = objects_near([getattr(get_worker_info(), "dataset", None)])
+    pickled = (one for one in near if any("__getstate__" in vars(kind) for kind in type(one).__mro__[:-1]))
+    held = objects_near([one for one in pickled if not issubclass(type(one), io.IOBase)])
+    return not any(issubclass(type(one), io.IOBase) for one in held)
 
 
 def _has_server(file: OpenFile) -> bool:

@@ -137,14 +137,14 @@ def test_replicas_that_lag_restart_and_roll_back_train_each_row_once_in_an_epoch
 def test_a_change_that_builds_on_the_last_one_is_refused_before_it_is_trained(kind, name, edit):
     # A dataset's own second epoch is not tried early. It begins in the fourth step.
     steps = 4 if kind is OwnEpochs and name in ("rows", "tensor") and "shuffle" not in edit else 1
-    with pytest.raises(ConfigError, match=f"another {name}.* from the epoch alone"):
+    with pytest.raises(ConfigError, match=f"another value in the dataset's '{name}.* from the epoch alone"):
         trained_rows(loader_of(kind, edit), steps)
 
 
 @pytest.mark.parametrize(("steps", "epochs"), [(1, 5), (14, None)], ids=["counted", "endless"])
 def test_such_a_change_in_a_later_epoch_is_refused_before_that_is_trained(steps, epochs):
     loader = loader_of(InSetEpoch, "if epoch == 3: random.Random(0).shuffle(data.rows)")
-    with pytest.raises(ConfigError, match="another rows each time that epoch 3"):
+    with pytest.raises(ConfigError, match="'rows' each time that epoch 3"):
         trained_rows(loader, steps, epochs=epochs)
 
 

@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import random
 import select
 import socket
 import subprocess
@@ -19,6 +20,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.train.feeds import Sharded, feed_of
 from ftruntime.train.feeds.workers import tie_workers
 from tests.ftruntime.train.feeds.fed import FedJob
+from tests.processes import Processes
 
 RANK = """
 import os, sys, time
@@ -202,23 +204,129 @@ class Switched(OverwritesItself):
         return index
 
 
-@pytest.mark.slow
-def test_a_spawned_worker_shares_what_the_script_has_shared():
-    loader = DataLoader(Switched(), 2, num_workers=1, multiprocessing_context="spawn")
+@pytest.mark.parametrize("method", [None, pytest.param("spawn", marks=pytest.mark.slow)])
+def test_a_worker_shares_what_the_script_has_shared_and_no_epoch_writes(method):
+    loader = DataLoader(Switched(), 2, num_workers=1, multiprocessing_context=method)
     with closing(FedJob(lambda: loader, 1)) as job:
         job.run(2)
     assert loader.dataset.read.all() and loader.dataset.reads.value >= 8
     assert not loader.dataset.rows.is_shared()
 
 
+SPAWN = multiprocessing.get_context("spawn")
+SHARED = {
+    "tensor": lambda: torch.zeros(1, dtype=torch.int64).share_memory_(),
+    "Value": lambda: SPAWN.Value("i"),
+    "RawValue": lambda: SPAWN.RawValue("i"),
+    "Array": lambda: SPAWN.Array("i", 1),
+}
+
+
+class SharedEpoch:
+    """Gets its epoch as a plain loop gives it to persistent workers."""
+
+    def __init__(self, kind):
+        self.epoch = SHARED[kind]()
+
+    def overwrite(self, epoch):
+        if hasattr(self.epoch, "value"):
+            self.epoch.value = epoch
+        else:
+            self.epoch[0] = epoch
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        time.sleep(self.pause_s * (index == 6))  # the other worker begins the next epoch
+        return index + 100 * int(self.epoch.value if hasattr(self.epoch, "value") else self.epoch[0])
+
+
+class SharesItsEpoch(SharedEpoch):
+    set_epoch = SharedEpoch.overwrite
+
+
+def sharing(kind, by, pause_s=0.3, **options):
+    dataset = (SharesItsEpoch if by == "dataset" else SharedEpoch)(kind)
+    dataset.pause_s, sampler = pause_s, None if by == "dataset" else OverwritingSampler(dataset)
+    return DataLoader(dataset, 2, sampler=sampler, num_workers=2, **{"persistent_workers": True} | options)
+
+
+def confirmed(loader, **options):
+    feed = feed_of(loader, **options)
+    feed.confirm_changes(begins_job=True)
+    return feed
+
+
+THREE_EPOCHS = [*range(8), *range(100, 108), *range(200, 208)]
+
+
 @pytest.mark.parametrize("by", ["dataset", "sampler"])
-def test_an_epoch_that_writes_to_shared_memory_is_refused(by):
-    loader = overwritten(by)
-    loader.dataset.nested["a"][0]["b"][0]["rows"] = loader.dataset.shared = torch.arange(8).share_memory_()
+@pytest.mark.parametrize("kind", SHARED)
+def test_an_epoch_in_shared_memory_gives_the_rows_of_the_plain_loop(kind, by):
+    with closing(FedJob(lambda: confirmed(sharing(kind, by)), 1)) as job:
+        assert job.run(6).values() == THREE_EPOCHS
+
+
+@pytest.mark.slow
+def test_spawned_workers_that_begin_in_a_later_epoch_get_the_ranks_copy_of_a_value():
+    options = {"multiprocessing_context": "spawn", "persistent_workers": False}
+    with closing(FedJob(lambda: confirmed(sharing("Value", "sampler", **options)), 1)) as job:
+        assert job.run(4).values() == THREE_EPOCHS[:16]
+
+
+@pytest.mark.parametrize("by", ["dataset", "sampler"])
+@pytest.mark.parametrize("kind", ["tensor", "Value"])
+def test_a_shared_epoch_is_right_in_replicas_that_lag_restart_and_roll_back(kind, by, tmp_path):
+    with closing(FedJob(lambda: confirmed(sharing(kind, by, 0.02), epochs=6), 2, 1, 2, tmp_path)) as job:
+        job.run(faults=random.Random(1))
+    assert sorted(job.values()) == [100 * epoch + row for epoch in range(6) for row in range(8)]
+
+
+KILLED = """
+import os, sys, torch
+from fthsdp import Trainer
+from tests.ftruntime.train.feeds.test_workers import sharing
+
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+job = Trainer(model, torch.optim.SGD(model.parameters(), 0), sharing(sys.argv[1], "dataset"), save_every=1)
+for step in job.steps(until=12):
+    if step.number == 6 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+    for x in step:
+        step.backward(model(x[:, None].float()).mean())
+        if not step.warm_up:
+            with open(f"rows-{step.number:02}", "w") as file:
+                print(*x.tolist(), file=file)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.forks
+@pytest.mark.parametrize("kind", ["tensor", "Value"])
+def test_a_shared_epoch_is_right_after_a_kill(kind, tmp_path):
+    (tmp_path / "train.py").write_text(KILLED)
+    with Processes(tmp_path) as job:
+        assert job.exit_status(job.fthsdp("launch", "--", "train.py", kind)) == 0, job.output
+    rows = [int(row) for file in sorted(tmp_path.glob("rows-*")) for row in file.read_text().split()]
+    assert (tmp_path / "killed").exists() and rows == THREE_EPOCHS
+
+
+@pytest.mark.parametrize("by", ["dataset", "sampler"])
+@pytest.mark.parametrize("beside", ["view", "array", "large"])
+def test_an_epoch_that_writes_to_a_shared_tensor_which_no_copy_can_replace_is_refused(beside, by):
+    loader = sharing("tensor", by)
+    dataset = loader.dataset
+    if beside == "large":
+        dataset.epoch = torch.zeros(5 << 20).share_memory_()
+    else:
+        dataset.other = dataset.epoch[:1] if beside == "view" else dataset.epoch.numpy()
     with pytest.raises(ConfigError, match=r"shared.*assign a new tensor"):
-        feed_of(loader).confirm_changes(begins_job=True)
+        confirmed(loader)
     loader.num_workers = 0
-    feed_of(loader).confirm_changes(begins_job=True)
+    confirmed(loader)
 
 
 def test_an_epoch_may_leave_shared_memory_alone():
@@ -252,6 +360,43 @@ def test_each_worker_has_its_own_offset_in_an_open_file(tmp_path, mode):
     dataset = Records(tmp_path / "rows", mode)
     with dataset.file, closing(FedJob(lambda: DataLoader(dataset, 2, num_workers=2), 1)) as job:
         assert job.run(2).values() == [*range(8)]
+
+
+def test_a_new_file_of_rows_that_stands_at_its_end_is_no_log(tmp_path):
+    (tmp_path / "rows").touch()
+    dataset = Records(tmp_path / "rows", "r+b")
+    dataset.file.write(bytes(range(8)))
+    with dataset.file, closing(FedJob(lambda: DataLoader(dataset, 2, num_workers=2), 1)) as job:
+        assert job.run(2).values() == [*range(8)]
+
+
+def test_an_old_file_of_rows_that_stands_at_its_end_is_no_log(tmp_path):
+    (tmp_path / "rows").write_bytes(bytes(range(8)))
+    os.utime(tmp_path / "rows", (0, 0))
+    records = Records(tmp_path / "rows", "r+b")  # as a global, which each import of the script opens
+    records.file.read()
+    loader = DataLoader(range(8), 2, num_workers=2, collate_fn=lambda rows: [records[row] for row in rows])
+    tie_workers(loader)
+    with records.file:
+        assert [row for batch in loader for row in batch] == [*range(8)]
+
+
+class Logged(list):
+    def __getitem__(self, index):
+        print("read", index, file=self.log, flush=True)
+        return index
+
+
+@pytest.mark.parametrize("mode", ["w", "w+", "a+"])
+def test_a_log_keeps_the_lines_of_all_workers_and_of_the_rank(tmp_path, mode):
+    loader = DataLoader(dataset := Logged(range(8)), 2, num_workers=2)
+    tie_workers(loader)
+    with (tmp_path / "log").open(mode) as dataset.log:
+        for _ in range(2):
+            for batch in loader:
+                print("trained", int(batch[0]), file=dataset.log, flush=True)
+    lines = [*(f"read {row}" for row in range(8)), *(f"trained {row}" for row in range(0, 8, 2))]
+    assert sorted((tmp_path / "log").read_text().splitlines()) == sorted(2 * lines)
 
 
 class Served:
