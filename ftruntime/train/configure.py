@@ -43,7 +43,8 @@ def job_config(
         raise ConfigError(f"same_data is {same_data!r}: give True or False")
     known = {*JobConfig.__struct_fields__, "same_data"} - RETIRED
     for name in settings.keys() - known:
-        (close,) = difflib.get_close_matches(name, known - ARGUMENT_OF.keys(), 1, 0)
+        meant = "compare_every" if name == "checksum_every" else name  # stored jobs still show that key
+        (close,) = difflib.get_close_matches(meant, known - ARGUMENT_OF.keys(), 1, 0)
         raise ConfigError(f"config has no setting {name!r}: did you mean {close!r}?")
     _check_agrees(settings, "replicas", me.replicas, f"the launcher's {me.replicas} replicas")
     _check_agrees(settings, "ranks_per_replica", me.ranks, f"the replica's {me.ranks} ranks")

@@ -162,8 +162,8 @@ class ForgottenState:
             remedy = "give it to the Trainer as scheduler=, or in state="
         pattern = first.partition(" ")[0] if len(names) == 1 else first.replace("[", ".").partition(".")[0]
         return (
-            f"{what.format(some(names))}, which a restart would forget: {remedy}; if that is harmless, give "
-            f"the Trainer may_reset={[pattern]}"
+            f"{what.format(some(names))}, which a restart would forget: {remedy}; if each start may "
+            f"begin it anew, give the Trainer may_reset={[pattern]}"
         )
 
     def _is_exempt(self, name: str) -> bool:

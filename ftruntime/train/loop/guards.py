@@ -37,12 +37,14 @@ from ftruntime.train._torch_patches import (
     graphs_cut_at,
     scaler_calls_refused,
 )
+from ftruntime.train.feeds.content import quick_fingerprint
 from ftruntime.train.membership.failure_report import job_refusal
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.model.bucket_groups import TYPES, WRAPPERS, local
 from ftruntime.train.model.layout import ReplicaLayout
 from ftruntime.train.state.optimizers import not_in_the_model
 from ftruntime.train.state.trainee import TorchTrainee
+from ftruntime.train.torch_internals import tree_leaves
 
 from ._gradient_checks import FirstUse, elements_of, sum_of
 from .body import Body
@@ -54,6 +56,7 @@ from .replica_scope import scope_checked
 from .step import Step
 
 PLAIN_TYPES: Final = (nn.Parameter, DTensor)  # quantised parameters may have no norm
+_SAVE: Final = inspect.unwrap(torch.serialization.save).__code__
 ATTEMPTS_COMPARED: Final = 2  # the warm-up and one step
 NO_DDP: Final = (
     "the model is wrapped in DistributedDataParallel: remove the wrapper, the Trainer sums gradients over "
@@ -136,7 +139,7 @@ class StateGuards:
         self._number = step.number
         step._report_mistake = self.report
         if step.warm_up and not self._attempts:
-            body.enter_context(before_saving(self._report_save))
+            body.enter_context(before_saving(functools.partial(self._report_save, step)))
 
     def report(self, mistake: str) -> None:
         if self._number <= self._refuses_until:
@@ -144,11 +147,17 @@ class StateGuards:
             raise job_refusal(mistake)
         self._warn(mistake)
 
-    def _report_save(self, file: str) -> None:
-        self.report(
-            f"the loop saves {file} in its warm-up, so each restart would replace that with the initial "
-            "weights: save under `if job.is_main:`, or at all ranks under `if step.due(every=N):`"
-        )
+    def _report_save(self, step: Step, file: str) -> None:
+        """Report a save, unless it is a ``torch.save`` of the step's data alone, which no training makes."""
+        frames = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
+        given = [frame.f_locals["obj"] for frame in frames if frame.f_code is _SAVE]
+        saved = tree_leaves(given, lambda one: isinstance(one, list | dict) and not one)  # a log begins empty
+        data = {quick_fingerprint(one) for one in tree_leaves([batch.content for batch in step._batches])}
+        if not all(type(one) is Tensor and quick_fingerprint(one) in data for one in saved):
+            self.report(
+                f"the loop saves {file} in its warm-up, so each restart would overwrite that as in the first "
+                "step: save under `if job.is_main:`, or at all ranks under `if step.due(every=N):`"
+            )
 
     def state_damage(self) -> str:
         """Return why the training state is not that of a committed step, or "" if it is."""

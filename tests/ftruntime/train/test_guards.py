@@ -180,7 +180,7 @@ def test_a_loop_over_a_source_that_runs_backward_itself_is_refused():
         (two_optimizers, {"state": {"best": 1.0}}, "state 'best' is a float"),
         (two_optimizers, {"buffers": {"*": "max"}}, "one of mean, sum"),
         (two_optimizers, {"config": {"min_replica": 1}}, "did you mean 'min_replicas'"),
-        (two_optimizers, {"config": {"checksum_every": 1}}, "no setting 'checksum_every'"),
+        (two_optimizers, {"config": {"checksum_every": 1}}, "no setting 'checksum_every'.*'compare_every'"),
         (two_optimizers, {"until": None}, "the job has no end"),
     ],
 )

@@ -1,5 +1,6 @@
 """A new job that would train a wrong model ends in all replicas, and starts in its folder when mended."""
 
+import contextlib
 import io
 
 import pytest
@@ -145,6 +146,20 @@ def test_a_save_in_the_warm_up_is_refused_before_it_writes(save, tmp_path):
     assert not written()
     train(saving(lambda job: job.is_main))
     assert written()
+
+
+@pytest.mark.parametrize("saved", ["x", "{'rows': [x]}", "[x, loss]", "[]", "[x, []]", "2 * x"])
+def test_the_warm_up_may_save_only_its_batch(saved, tmp_path):
+    model, rows = torch.nn.Linear(4, 4), torch.arange(64.0).view(16, 4)
+    is_batch = saved in ("x", "{'rows': [x]}")
+    with contextlib.nullcontext() if is_batch else pytest.raises(ConfigError, match="in its warm-up"):
+        for step in Trainer(model, torch.optim.SGD(model.parameters()), DataLoader(rows, 2)).steps(until=2):
+            for x in step:
+                step.backward(loss := model(x).mean())
+                if step.number == 0:
+                    torch.save(eval(saved, {"x": x, "loss": loss}), tmp_path / "first.pt")
+    found = [torch.load(file) for file in tmp_path.iterdir()]
+    torch.testing.assert_close(found, [eval(saved, {"x": rows[:2]})] if is_batch else [])
 
 
 def test_a_loss_that_is_still_divided_by_the_accumulation_is_refused():
