@@ -275,6 +275,7 @@ def test_spawned_workers_that_begin_in_a_later_epoch_get_the_ranks_copy_of_a_val
         assert job.run(4).values() == THREE_EPOCHS[:16]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", ["dataset", "sampler"])
 @pytest.mark.parametrize("kind", ["tensor", "Value"])
 def test_a_shared_epoch_is_right_in_replicas_that_lag_restart_and_roll_back(kind, by, tmp_path):
