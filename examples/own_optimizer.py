@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import DataLoader, TensorDataset
 
-from fthsdp import Job, job_size, replica_mesh
+from fthsdp import Job, replica_mesh
 
 
 class ShardedMomentum:
@@ -19,7 +19,7 @@ class ShardedMomentum:
 
     def __init__(self, model):
         self.model = model.bfloat16()
-        self.ranks = job_size().data_ranks // job_size().replicas
+        self.ranks = dist.get_world_size() if dist.is_initialized() else 1
         self.rank = dist.get_rank() if dist.is_initialized() else 0
         self.master = self.own_part(parameters_to_vector(model.parameters()).detach().float()).clone()
         self.state = {"momentum": torch.zeros_like(self.master)}

@@ -37,7 +37,7 @@ batch = 8 if args.mistake == "memory" else 1
 data = RandomBatches(lambda: torch.randint(256, (batch, args.length + 1)), batch)
 config = {"timeouts": {"chunk": 0.2, "round": 0.5} if args.mistake == "timeout" else {}}
 optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-job = Trainer(model, optimizer, data=data, max_norm=1.0, save_every=4, config=config, within_replica=True)
+job = Trainer(model, optimizer, data=data, max_norm=1.0, save_every=4, config=config)
 
 side = torch.cuda.Stream()
 for step in job.steps(until=args.steps):

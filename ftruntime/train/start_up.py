@@ -225,8 +225,8 @@ class StartUp:
         return last if resumed.rules and (head is None or head.end.step <= last) else -1
 
     def _check_world_size(self, program: ScriptProgram | None) -> None:
-        line = program.world_size_reader if program else ""
-        if line and not self._script.given.within_replica and self._refuses_until() >= 0:
+        is_due = self._me.replicas > 1 and not self._script.given.within_replica
+        if is_due and self._refuses_until() >= 0 and program and (line := program.world_size_reader()):
             raise job_refusal(
                 f"{line} reads the world size, which counts one of {self._me.replicas} replicas: divide "
                 "batches and scale rates by fthsdp.job_size().data_ranks, or call job_size() once if the "

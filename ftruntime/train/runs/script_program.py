@@ -9,6 +9,7 @@ import shlex
 import sys
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -39,7 +40,7 @@ from ftruntime.train.model.replica_collectives import (
     of_first_rank,
     replica_digest,
 )
-from ftruntime.train.model.shards import ShardLayout
+from ftruntime.train.model.shards import ShardLayout, Shards
 from ftruntime.train.state.buffers import Buffers
 from ftruntime.train.state.objects import same
 from ftruntime.train.state.trainee import TorchTrainee
@@ -59,6 +60,8 @@ UNSEEDED: Final = (
     'config={"same_data": False} accepts data that differs'
 )
 WORLD_SIZE: Final = ("get_world_size", "world_size", "num_processes")  # of torch, Fabric and Accelerate
+NUMBERS: Final = ("int", "float", "round", "str")  # these functions only return their argument
+OUTPUTS: Final = ("print", "debug", "info", "warning", "log", "add_scalar", "all_reduce")
 # These are no code of the script, also if they are installed as editable.
 FRAMEWORKS: Final = tuple(
     f"{name}/"
@@ -88,7 +91,7 @@ class ScriptProgram:
         self._me = me
         self._buffers = buffers
         sources, versions = modules()
-        self.world_size_reader = _world_size_reader(sources) if me.replicas > 1 else ""
+        self.world_size_reader = partial(_world_size_reader, sources, isinstance(trainee.model, Shards))
         self.texts = texts = sources | given_settings(me.checkpoints)
         *of_ranks, trained = distinct_each(
             {name: "" for name, text in texts.items() if text == WRITTEN},
@@ -341,29 +344,67 @@ def _processor(device: torch.device) -> str:
     return torch.backends.cpu.get_cpu_capability() if device.type == "cpu" else device.type
 
 
-def _world_size_reader(sources: Mapping[str, bytes]) -> str:
-    """Return a line of the script's own files that reads the world size, or "" if one calls ``job_size``."""
-    found = ""
-    for name, text in sources.items():
-        if name.startswith(FRAMEWORKS) or not re.search(rb"(?i)world_size|num_processes|job_size", text):
-            continue
+def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
+    """Return a line of the script's own files whose world size may reach a batch or a rate, or "" if one
+    calls ``job_size``. The framework of a ``Job`` shards by that size, so there only arithmetic counts."""
+    own = {file: text for file, text in sources.items() if not file.startswith(FRAMEWORKS)}
+    files: dict[ast.AST, str] = {}
+    for file in own if re.search(rb"(?i)world_size|num_processes", b"".join(own.values())) else ():
         with contextlib.suppress(SyntaxError):  # it was edited since its import
-            for node in ast.walk(ast.parse(text)):
-                if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("job_size"):
-                    return ""
-                if isinstance(node, ast.expr) and _reads_world_size(node):
-                    found = found or f"line {node.lineno} of {name}"
-    return found
+            files |= dict.fromkeys(ast.walk(ast.parse(own[file])), file)
+    if any(isinstance(node, ast.Call) and _name_of(node.func).endswith("job_size") for node in files):
+        return ""
+    parents = {child: node for node in files for child in ast.iter_child_nodes(node)}
+    loads = [node for node in files if not isinstance(getattr(node, "ctx", None), ast.Store)]
+    followed, harmless = set(), ("mesh", "size") if is_job else ("mesh",)
+
+    def escapes(node: ast.AST, kind: str) -> bool:
+        """Whether ``node``, a "size", a "result" of it or a "mesh", may reach more than output and meshes."""
+        parent = parents[node]
+        if kind == "mesh" and _name_of(parent) in ("size", "shape"):
+            kind = "size"
+        elif kind == "size" and isinstance(parent, ast.BinOp | ast.AugAssign):
+            kind = "result"
+        if isinstance(parent, ast.Assign | ast.AugAssign | ast.AnnAssign):
+            targets = parent.targets if isinstance(parent, ast.Assign) else [parent.target]
+            return any(escapes_from(target, kind) for target in targets)
+        if isinstance(parent, ast.Call) and node is not parent.func and _name_of(parent.func) not in NUMBERS:
+            if _name_of(parent.func) == "init_device_mesh":
+                return escapes(parent, "mesh")
+            is_output = _name_of(parent.func) in OUTPUTS and isinstance(parents[parent], ast.Expr)
+            return not is_output and kind not in harmless
+        is_part = isinstance(parent, ast.expr | ast.keyword) and not isinstance(parent, ast.NamedExpr)
+        return escapes(parent, kind) if is_part else kind not in harmless
+
+    def escapes_from(target: ast.expr, kind: str) -> bool:
+        """Follow all that has the name of ``target``, in any scope. A library may read ``args.lr`` unseen."""
+        name = _name_of(target)
+        uses = [node for node in loads if name and _name_of(node) == name]
+        if kind not in harmless and not (uses and isinstance(target, ast.Name)):
+            return True
+        is_new = (name, kind) not in followed
+        followed.add((name, kind))
+        return is_new and any(escapes(node, kind) for node in uses)
+
+    reads = (node for node in loads if isinstance(node, ast.expr) and _reads_world_size(node))
+    return next((f"line {node.lineno} of {files[node]}" for node in reads if escapes(node, "size")), "")
+
+
+def _name_of(node: ast.AST) -> str:
+    """Return the last name of a variable or an attribute, the one that an import renames, or ""."""
+    if isinstance(node, ast.alias):
+        return node.name if node.asname else ""
+    return getattr(node, "id", "") or getattr(node, "attr", "")
 
 
 def _reads_world_size(node: ast.expr) -> bool:
     if isinstance(node, ast.Call):
-        called = ast.unparse(node.func).rpartition(".")[2]
+        called = _name_of(node.func)
         is_lookup = called in ("get", "getenv") and node.args
         return called == "get_world_size" or bool(is_lookup and ast.unparse(node.args[0]) == "'WORLD_SIZE'")
-    if isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Load):
+    if isinstance(node, ast.Subscript):
         return ast.unparse(node.slice) == "'WORLD_SIZE'"
-    return isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Load) and node.attr in WORLD_SIZE
+    return isinstance(node, ast.Attribute) and node.attr in WORLD_SIZE
 
 
 def _variables(sources: Iterable[bytes]) -> dict[str, str]:
