@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import json
+import re
 import shutil
 import sysconfig
 import venv
@@ -168,7 +169,8 @@ def test_checkpoint_written_in_place_does_not_survive_a_kill_inside_the_save(tes
     report = tested(
         "plain.py in-place", faults=[{"kind": "crash", "rank": [0, 0], "step": 6, "point": "checkpoint.save"}]
     )
-    assert "EOFError" in findings(report)[Aspect.END].text
+    # What torch.load raises for an empty file depends on its release.
+    assert re.search("EOFError|UnpicklingError", findings(report)[Aspect.END].text)
 
 
 def test_failure_is_shrunk_to_one_early_kill(tested):
