@@ -5,9 +5,13 @@ change the rows that another is reading.
 """
 
 import ctypes
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
+from multiprocessing.managers import BaseProxy
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -20,6 +24,14 @@ from .content import objects_near
 
 VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Array``
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
+_WRITES: Final = (
+    "each epoch writes to {}, so one worker would change the rows of another: assign a new tensor or value "
+    "in set_epoch, which each worker calls"
+)
+
+
+class SharedWriteError(ConfigError):
+    """An epoch writes to shared memory of which no copy can be made."""
 
 
 @contextmanager
@@ -37,15 +49,53 @@ def writes_to_copies(dataset: Any, has_workers: bool) -> Iterator[None]:
 
 
 @contextmanager
-def no_shared_writes(dataset: Any) -> Iterator[None]:
-    """Raise ConfigError if the block writes to a tensor of which ``writes_to_copies`` makes no copy."""
-    fixed = [(t, t._version) for t, _, can_copy in _shared_by(dataset) if is_plain(t) and not can_copy]
-    yield
-    if shapes := [list(tensor.shape) for tensor, version in fixed if tensor._version != version]:
-        raise ConfigError(
-            f"each epoch writes to a shared tensor of shape {shapes[0]}, which is too large to copy or has "
-            "other views, so one worker would change the rows of another: assign a new tensor in set_epoch"
-        )
+def no_shared_writes(dataset: Any, has_workers: bool) -> Iterator[None]:
+    """Raise SharedWriteError if the block writes to what ``writes_to_copies`` cannot copy. No worker may run.
+    The first epoch often writes the value that is there, so the writes are watched, and not only values."""
+    dataset = dataset if has_workers else None
+    fixed = [(getattr(o, name), o) for o, name, can_copy in _shared_by(dataset) if not can_copy]
+    before = [_state_of(*one) for one in fixed]
+    arrays = [one for one in _attributes_near(dataset) if _is_shared_array(one[2])]
+    with ExitStack() as stack:
+        for owner, name, array in arrays:
+            view = array.view()
+            view.flags.writeable = False
+            object.__setattr__(owner, name, view)
+            stack.callback(_restore_array, owner, name, array, view)
+        for proxy in (one for one in _near(dataset) if issubclass(type(one), BaseProxy)):
+            vars(proxy)["_callmethod"] = partial(_call_reading, proxy)
+            stack.callback(vars(proxy).pop, "_callmethod")
+        try:
+            yield
+        except ValueError as error:
+            if arrays and not isinstance(error, ConfigError):
+                raise SharedWriteError(_WRITES.format(f"a shared NumPy array ({error})")) from error
+            raise
+    if before != [_state_of(*one) for one in fixed]:
+        raise SharedWriteError(_WRITES.format("shared memory that is too large to copy or has other views"))
+
+
+def _state_of(value: Any, owner: Any) -> object:
+    memory = _memory_of(value)
+    return owner._version if is_plain(owner) else memory[:: len(memory) // 1000 + 1].tobytes()
+
+
+def _is_shared_array(value: Any) -> bool:
+    if not issubclass(type(value), np.ndarray) or value.flags.owndata or not value.flags.writeable:
+        return False
+    spans = re.findall(rb"(?m)^(\w+)-(\w+) rw.s", Path("/proc/self/maps").read_bytes())
+    return any(int(first, 16) <= value.ctypes.data < int(end, 16) for first, end in spans)
+
+
+def _restore_array(owner: Any, name: str, array: Any, view: Any) -> None:
+    if getattr(owner, name, None) is view:
+        object.__setattr__(owner, name, array)
+
+
+def _call_reading(proxy: Any, method: str, *arguments: Any) -> Any:
+    if method in ("set", "__setitem__", "__setattr__", "update"):
+        raise SharedWriteError(_WRITES.format("an object of a multiprocessing.Manager"))
+    return type(proxy)._callmethod(proxy, method, *arguments)
 
 
 def copy_of_value(shared: Any, content: Any) -> Any:
@@ -57,16 +107,23 @@ def copy_of_value(shared: Any, content: Any) -> Any:
 def _shared_by(dataset: Any) -> Iterator[tuple[Any, str, bool]]:
     """Yield the owner and the attribute of each shared value near ``dataset`` or in its module, and whether
     a copy can take its place. Another view of the same memory would not follow the copy."""
-    of_module = getattr(sys.modules.get(type(dataset).__module__), "__dict__", {})
-    found = (*objects_near([dataset]), *of_module.values())
-    near = {id(one): one for one in found if not issubclass(type(one), type)}.values()
-    held = [(one, name, value) for one in near for name, value in [*(variables_of(one) or {}).items()]]
+    near, held = _near(dataset), _attributes_near(dataset)
     held = [one for one in held if issubclass(type(one[2]), VALUES) and hasattr(one[2], "_wrapper")]
     held += [(t, "data", t) for t in near if is_plain(t) and t.is_shared() and not t.is_inference()]
     views = [_memory_of(value) for _, _, value in held] + [one for one in near if type(one) is np.ndarray]
     for (owner, name, _), own in zip(held, views, strict=False):
         is_sole = sum(np.may_share_memory(own, view) for view in views) == 1
         yield owner, name, is_sole and own.nbytes <= _MOST_COPIED_BYTES
+
+
+def _near(dataset: Any) -> list[Any]:
+    of_module = getattr(sys.modules.get(type(dataset).__module__), "__dict__", {})
+    found = (*objects_near([dataset]), *of_module.values())
+    return [*{id(one): one for one in found if not issubclass(type(one), type)}.values()]
+
+
+def _attributes_near(dataset: Any) -> list[tuple[Any, str, Any]]:
+    return [(one, *item) for one in _near(dataset) for item in [*(variables_of(one) or {}).items()]]
 
 
 def _share_again(owner: Any, name: str, shared: Any, before: bytes) -> None:

@@ -19,7 +19,7 @@ from ._dataset_changes import DatasetChanges, confirm_repeat, glimpse
 from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of, with_plain_indices
 from ._progress import Progress
 from ._sampler_shares import AllShares, batches_of, has_length, set_epoch, with_shares
-from ._shared_memory import writes_to_copies
+from ._shared_memory import SharedWriteError, no_shared_writes, writes_to_copies
 from ._whole_batches import WholeBatches
 from .content import fingerprint, seeded
 from .shards import SHARDED
@@ -149,15 +149,19 @@ class ReplayedOrder:
         if fingerprint(self._next(_Cursor(self._copy(self._unused))).places) != self._first:
             raise self._refusal("gives another order each time, although the global generators are seeded")
 
-    def confirm_changes(self, tried_epochs: int) -> None:
+    def confirm_changes(self, tried_epochs: int, has_workers: bool) -> None:
         """From now on, raise ConfigError for a change of the dataset that cannot be repeated. List the first
         ``tried_epochs`` at once, so that a job is refused before it trains."""
         self._confirms_changes = True
         if tried_epochs:
             undo, sampler = self._changes.undoing(), self._copy(self._unused)
-            with suppress(Exception):  # the script may stop before the epoch in which its sampler raises
+            try:
                 for epoch in range(tried_epochs):
-                    self._listing(_Cursor(sampler, epoch))
+                    with no_shared_writes(self._dataset, has_workers):
+                        self._listing(_Cursor(sampler, epoch))
+            except Exception as error:  # the script may stop before the epoch in which its sampler raises
+                if isinstance(error, SharedWriteError):
+                    raise
             if self._refused_change:
                 raise ConfigError(self._refused_change)
             undo()

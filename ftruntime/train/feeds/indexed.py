@@ -4,7 +4,7 @@ data streams."""
 import copy
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from functools import partial
 from itertools import chain, groupby
@@ -133,12 +133,13 @@ class IndexedFeed(Feed):
     def confirm_changes(self, begins_job: bool) -> None:
         """Raise ConfigError, now or in a later epoch, if ``set_epoch`` or a listing changes the dataset in a
         way that another process could not repeat. Call it after ``set_seeds``."""
-        dataset = self._loader.dataset
+        dataset, has_workers = self._loader.dataset, self._loader.num_workers > 0
         self._confirms_changes = True
-        with no_shared_writes(dataset) if self._loader.num_workers else nullcontext():
-            if isinstance(self._order, ReplayedOrder):
-                self._order.confirm_changes(min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) * begins_job)
-            if begins_job and hasattr(dataset, "set_epoch"):
+        if isinstance(self._order, ReplayedOrder):
+            tried_epochs = min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) * begins_job
+            self._order.confirm_changes(tried_epochs, has_workers)
+        if begins_job and hasattr(dataset, "set_epoch"):
+            with no_shared_writes(dataset, has_workers):
                 confirm_own_epoch(dataset, 0)
 
     def confirm_shares(self) -> None:

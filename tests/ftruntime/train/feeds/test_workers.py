@@ -1,5 +1,6 @@
 """The workers of a DataLoader live as long as their rank, and each has a dataset of its own."""
 
+import mmap
 import multiprocessing
 import os
 import random
@@ -11,6 +12,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
+import numpy as np
 import psutil
 import pytest
 import torch
@@ -328,6 +330,39 @@ def test_an_epoch_that_writes_to_a_shared_tensor_which_no_copy_can_replace_is_re
         confirmed(loader)
     loader.num_workers = 0
     confirmed(loader)
+
+
+@pytest.fixture(params=["mmap", "tensor", "Array", "Manager", "large"])
+def uncopied(request):
+    """Shared memory that no copy can replace, with the value 0 that the first epoch writes too."""
+    if request.param == "Manager":
+        with multiprocessing.get_context("fork").Manager() as manager:
+            yield manager.Value("i", 0)
+    elif request.param == "large":
+        array = SPAWN.RawArray("i", 5 << 20)
+        array[0] = -1
+        yield array
+    elif request.param == "tensor":
+        yield SHARED["tensor"]().numpy()
+    else:
+        yield np.frombuffer(mmap.mmap(-1, 4) if request.param == "mmap" else SPAWN.RawArray("i", 1), np.int32)
+
+
+@pytest.mark.parametrize("by", ["dataset", "sampler"])
+def test_an_epoch_that_writes_to_numpys_or_a_managers_shared_memory_is_refused(uncopied, by):
+    loader = sharing("tensor", by)
+    loader.dataset.epoch = uncopied
+    with pytest.raises(ConfigError, match="one worker would change the rows of another"):
+        confirmed(loader)
+
+
+def test_an_epoch_may_read_shared_memory_and_write_to_a_private_array(uncopied):
+    loader = sharing("tensor", "dataset")
+    dataset = loader.dataset
+    dataset.epoch, dataset.cache = np.zeros(2, np.int64)[:1], uncopied
+    with closing(FedJob(lambda: confirmed(loader), 1)) as job:
+        assert job.run(6).values() == THREE_EPOCHS
+    assert dataset.cache is uncopied
 
 
 def test_an_epoch_may_leave_shared_memory_alone():
