@@ -6,14 +6,13 @@ A launcher's job is known by its folder, and its ranks ask the table once they k
 
 import shlex
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from ftruntime.checkpoints.job_note import JobNote, StoredJob
 
-from .table import Action, Case, Change, State, rule
+from .table import Action, Case, Change, State, refusal, rule
 
 Jobs = Sequence[StoredJob]
-REMEDY: Final = "to continue, name one with --begin-with; to begin at step 0, give other --checkpoints"
 
 
 class Choice(NamedTuple):
@@ -53,38 +52,34 @@ class Launch(NamedTuple):
 def choose(launch: Launch) -> Choice:
     """Find the job of ``launch`` by the best evidence there is: its folder, its command or its Slurm job."""
     here, jobs = launch.note, launch.jobs
+    inside = [job for job in jobs if launch.owns_place and job.note.folder == here.folder]  # for any host
     at_home = _launched_as(here, jobs)
-
-    def is_own(job: StoredJob) -> bool:
-        is_inside = launch.owns_place and job.note.folder == here.folder  # for any host that sees it
-        return is_inside or job.id == launch.job_id or job in at_home
-
-    # These ran without our launcher, or inside their own folder.
-    homeless = _families(job for job in jobs if not job.note.host and not is_own(job))
+    own = [job for job in jobs if job.id == launch.job_id or job in inside or job in at_home]
     launched = [job for job in jobs if job.note.host]
+    # These ran without our launcher, or inside their own folder.
+    homeless = _families(job for job in jobs if not job.note.host and job not in own)
 
-    def with_linked(own: Jobs) -> Jobs:
-        return [*own, *(job for family in homeless if _are_linked(family, own) for job in family)]
+    def with_linked(ids: Jobs) -> Jobs:
+        return [*ids, *(job for family in homeless if _are_linked(family, ids) for job in family)]
 
-    if own := list(filter(is_own, jobs)):
+    if own:
         return continued(with_linked(own))
     homes = list({tuple(one.id for one in _launched_as(job.note, jobs)): job for job in launched}.values())
-    # A pod that is made anew has the same paths and the same command, on another host.
-    at_path = [home.note for home in homes if home.note.folder == here.folder]
-    alike = [note for note in at_path if note.command == here.command and note.has_variables_of(here)]
-    alike = alike or [note for note in at_path if here.stage in note.stages or note in launch.awaited]
-    candidates = [with_linked(_launched_as(note, jobs)) for note in alike]
-    if not candidates and launch.requeued:
-        slurm_job = launch.requeued[0].attempts.keys()
-        earlier = (_launched_as(note, jobs) for note in at_path)
-        made = [family for family in earlier if any(job.attempts.keys() & slurm_job for job in family)]
-        candidates = [with_linked(one) for one in made if any(job in launch.requeued for job in one)]
-        case = Case(State.INTERRUPTED, Change.COMMAND, "named", is_restart=True, is_only=len(made) == 1)
-        if candidates and rule(case) is Action.REFUSE:
-            return refusal("this requeue has other arguments than its unfinished job", candidates, REMEDY)
-    candidates = candidates or [one for one in homeless if newest(one) and not _are_linked(one, launched)]
+    # A pod that is made anew has the same paths, on another host.
+    notes = [home.note for home in homes if home.note.folder == here.folder]
+    at_path = [(note, with_linked(_launched_as(note, jobs))) for note in notes]
+    alike = [ids for note, ids in at_path if note.command == here.command and note.has_variables_of(here)]
+    of_stage = [ids for note, ids in at_path if here.stage in note.stages or note in launch.awaited]
+    slurm_job = {key for job in launch.requeued for key in job.attempts}
+    made = [ids for _, ids in at_path if any(job.attempts.keys() & slurm_job for job in ids)]
+    requeued = [ids for ids in made if any(job in launch.requeued for job in ids)]
+    unlaunched = [ids for ids in homeless if newest(ids) and not _are_linked(ids, launched)]
+    candidates = alike or of_stage or requeued or unlaunched
+    case = Case(State.INTERRUPTED, Change.COMMAND, "named", is_restart=True, is_only=len(made) == 1)
+    if candidates is requeued and rule(case) is Action.REFUSE:
+        return refused("this requeue has other arguments than its unfinished job", candidates)
     if len(candidates) > 1 and any(map(newest, candidates)):
-        return refusal(f"this launch may continue several jobs in {here.place}", candidates, REMEDY)
+        return refused(f"this launch may continue several jobs in {here.place}", candidates)
     if candidates or not homes:
         return continued(candidates[0] if candidates else [])
     return _beside(here, homes, jobs)
@@ -98,7 +93,7 @@ def _beside(here: JobNote, homes: Jobs, jobs: Jobs) -> Choice:
         if home.place != here.place or (is_orphan and home.command == here.command):
             return continued(jobs)
         if is_orphan and newest(jobs):
-            return refusal(f"the job of {home.folder}, which is gone, had another command", [jobs], REMEDY)
+            return refused(f"the job of {home.folder}, which is gone, had another command", [jobs])
     last = newest(_launched_as(home, jobs))
     way = f"; to continue that one instead, empty the folder and add --begin-with {shlex.quote(last)}"
     shared = f"{here.place} is also used by the job in {home.folder} on {home.host}"
@@ -108,7 +103,7 @@ def _beside(here: JobNote, homes: Jobs, jobs: Jobs) -> Choice:
 def branched(given: Jobs) -> Choice:
     """Choose among the jobs in a path that the user has named."""
     if len(families := _families(given)) > 1:
-        return refusal("the folder holds several jobs", families, "name one checkpoint")
+        return refused("the folder holds several jobs", families, "name one checkpoint", "name none")
     return Choice(Action.BRANCH, newest(given))
 
 
@@ -116,9 +111,14 @@ def continued(own: Jobs) -> Choice:
     return Choice(Action.CONTINUE if newest(own) else Action.BEGIN, newest(own), own)
 
 
-def refusal(why: str, candidates: Iterable[Jobs], remedy: str) -> Choice:
+def refused(
+    why: str,
+    candidates: Iterable[Jobs],
+    to_continue: str = "name one with --begin-with",
+    to_begin: str = "give other --checkpoints",
+) -> Choice:
     names = ", ".join(newest(family) or "a job without a checkpoint" for family in candidates)
-    return Choice(Action.REFUSE, message=f"{why} ({names}): {remedy}")
+    return Choice(Action.REFUSE, message=refusal(f"{why} ({names})", to_continue, to_begin))
 
 
 def newest(jobs: Iterable[StoredJob]) -> str:

@@ -19,12 +19,13 @@ from ftruntime.checkpoints.job_note import (
     WEIGHTS,
     Description,
 )
-from ftruntime.protocol.description import CHOSEN_SEED, differing
+from ftruntime.protocol.description import CHOSEN_SEED, Program, differing
+from ftruntime.protocol.redaction import digested
 
 from .table import Change
 
-SLURM_JOB: Final = "Slurm job"
 MOST_FILE_BYTES: Final = 1 << 20
+_OF_COMMAND: Final = ARGUMENTS, VARIABLE, OUTPUT_DIR, EXPORT
 # Most other JSON files hold results or progress, which change while the experiment stays.
 SETTINGS_NAME: Final = re.compile(
     r"(?i)(\.(ya?ml|toml|gin|ini|cfg)|(conf|configs?/|setting|param|arg|hyper|recipe)[^/]*\.json)$"
@@ -43,10 +44,6 @@ _HELPER_VARIABLE: Final = re.compile(rb"""(?<!set|del|put)env[\w.]*\(\s*["']([A-
 _TESTED_VARIABLE: Final = re.compile(rb"""["'](\w+)["'] (?:not )?in (?:os\.)?environ""")
 _SET_VARIABLE: Final = re.compile(rb"""environ\[["'](\w+)["']]\s*=(?!=)""")
 _COMMENT: Final = re.compile(rb"""(?m)^[ \t]*(#.*)?\r?\n|[ \t]+#[^'"\n]*$""")
-END_OPTION: Final = re.compile(
-    r"(?i)(.*\.|\W*)((max|num|n|total|train\w*?)[-_]?)*(steps?|epochs?|iter(s|ations?)?|until)"
-)
-_NAMED_NUMBER: Final = re.compile(rb"""\b(\w+)["']?(?: *(?:: int )?[:=] *|, type=int, default=)(\d[\d_]*)""")
 
 
 def digest(content: bytes) -> str:
@@ -98,7 +95,12 @@ def named_settings(sources: Collection[bytes], home: Path) -> Iterator[Path]:
 def slurm_attempt() -> dict[str, str]:
     """Return this process's Slurm job, with its count of requeues."""
     job = os.environ.get("SLURM_CLUSTER_NAME"), os.environ.get("SLURM_JOB_ID")
-    return {f"{SLURM_JOB} {job}": str(int(os.environ.get("SLURM_RESTART_COUNT") or 0))} if job[1] else {}
+    return {f"Slurm job {job}": str(int(os.environ.get("SLURM_RESTART_COUNT") or 0))} if job[1] else {}
+
+
+def slurm_jobs(attempts: Mapping[str, str]) -> list[str]:
+    """Return the ids of the Slurm jobs among ``attempts``."""
+    return [key.split("'")[-2] for key in attempts if key.startswith("Slurm job (")]
 
 
 def is_slurm_chain() -> bool:
@@ -118,8 +120,7 @@ def differences(own: Description, theirs: Description, may_resize: bool) -> dict
     names = differing(ours, stored)
     if may_resize and RANKS in names:
         names = [name for name in names if name not in own.settings | own.values]
-    of_command = ARGUMENTS, VARIABLE, OUTPUT_DIR, EXPORT
-    found = {name: Change.COMMAND if name.startswith(of_command) else Change.SETTINGS for name in names}
+    found = {name: Change.COMMAND if name.startswith(_OF_COMMAND) else Change.SETTINGS for name in names}
     if SEED in found:
         found[SEED] = Change.SEED if max(int(ours[SEED]), int(stored[SEED])) < CHOSEN_SEED else Change.WEIGHTS
     if differing(own.weights, theirs.weights):
@@ -130,9 +131,14 @@ def differences(own: Description, theirs: Description, may_resize: bool) -> dict
     return found
 
 
-def ends_in(texts: Collection[bytes], variables: Collection[str]) -> dict[str, str]:
-    """Return the numbers to which ``texts`` and the environment set names such as ``epochs``."""
-    pairs = (pair for text in texts for pair in _NAMED_NUMBER.findall(text))
-    found = {name.decode(): number.decode().replace("_", "") for name, number in pairs}
-    found |= {name: os.environ.get(name, "") for one in variables if (name := one.split()[-1])}
-    return {name: text for name, text in found.items() if text.isdecimal() and END_OPTION.fullmatch(name)}
+def edits(own: Program, theirs: Program) -> dict[str, Change]:
+    """Return the same for two launches. Their Trainers compare the settings themselves."""
+    names = differing(own.files | own.inputs, theirs.files | theirs.inputs)
+    if not theirs.inputs:  # up to release 0.11
+        changed = (f"{VARIABLE} {name}" for name in differing(own.variables, theirs.variables))
+        names += filter(own.inputs.get, changed)
+    if own.main and theirs.main and own.main != theirs.main:
+        names.append("the script")
+    if digested(own.arguments).split() != digested(theirs.arguments).split():
+        names.append(ARGUMENTS)
+    return {name: Change.COMMAND if name.startswith(_OF_COMMAND) else Change.SOURCE for name in names}

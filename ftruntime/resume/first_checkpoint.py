@@ -23,7 +23,7 @@ from .alive import Sign
 from .begin_with import BeginWith
 from .choice import Choice, Jobs, Launch, branched, choose, continued, newest
 from .experiment import restarts, slurm_attempt
-from .table import Action
+from .table import Action, refusal
 
 # These describe the processes of the job that a store has known.
 OF_THE_STORE: Final = ("lives", "journals", "store")
@@ -72,9 +72,9 @@ def first_checkpoint(
         return first
     if has_begun and not repeated:
         began = f"with {first}" if first else f"without {given}"
+        way = f"leave --begin-with out, and run `fthsdp tell {shlex.quote(str(folder))} go-back STEP`"
         raise ConfigError(
-            f"{folder} has a job already, which began {began}: give another --folder, or leave "
-            f"--begin-with out and run `fthsdp tell {shlex.quote(str(folder))} go-back STEP`"
+            refusal(f"{folder} has a job already, which began {began}", way, "give another --folder")
         )
     # If the ranks could not read the job's own checkpoint, the operator may have removed it since.
     chooses_again = not has_begun and checkpoints.resolve() in location(first).parents
@@ -167,10 +167,8 @@ def refuse_live_folder(folder: Path, given: str = "") -> None:
 def _refuse_live(place: Path, job_id: str) -> None:
     sign = Sign(place, job_id, slurm_attempt())
     if not sign.is_free():
-        raise ConfigError(
-            f"the job in {place} is still running: to continue it, stop it first; to begin anew, give "
-            "another --folder and other --checkpoints"
-        )
+        anew = "give another --folder and other --checkpoints"
+        raise ConfigError(refusal(f"the job in {place} is still running", "stop it first", anew))
     sign.close()
 
 
@@ -196,10 +194,9 @@ def forget_lost_store(folder: Path, checkpoints: Path, empty: str = "") -> None:
     if not has_run(folder) or (log.exists() and not empty):
         return
     if not any(checkpoints.glob("*/*")):  # a job stores at least its initial state
-        raise ConfigError(
-            f"the job in {folder} has lost its store, and {checkpoints} is empty: mount or restore either, "
-            f"or delete {folder / 'journals'} and {folder / 'lives'} to begin at step 0"
-        )
+        why = f"the job in {folder} has lost its store, and {checkpoints} is empty"
+        anew = f"delete {folder / 'journals'} and {folder / 'lives'}"
+        raise ConfigError(refusal(why, "mount or restore either", anew))
     aside = folder / f"lost-store-{len(list(folder.glob('lost-store-*')))}"
     aside.mkdir()
     note_launch(folder, begins_with="", given="")

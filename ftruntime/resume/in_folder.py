@@ -11,27 +11,16 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from ftruntime.checkpoints.job_note import ARGUMENTS, VARIABLE
-from ftruntime.protocol.description import Program, differing, some
+from ftruntime.protocol.description import Program, some
 from ftruntime.protocol.redaction import digested
 
-from .experiment import END_OPTION, SETTINGS_FILES, digest, restarts, slurm_attempt
-from .table import Action, Case, Change, State, changes_in, rule
+from .experiment import SETTINGS_FILES, digest, edits, restarts, slurm_attempt
+from .table import Action, Case, Change, State, changes_in, refusal, rule
 
+END_OPTION: Final = re.compile(
+    r"(?i)(.*\.|\W*)((max|num|n|total|train\w*?)[-_]?)*(steps?|epochs?|iter(s|ations?)?|until)"
+)
 _OF_EXPORT: Final = re.compile(r"(?i)(?<![a-z])(out|output|save|export|upload|push)(dir|file|path)?(?![a-z])")
-
-
-def edits(own: Program, theirs: Program) -> dict[str, Change]:
-    """Return the kind of each argument, file and variable in which ``own`` differs."""
-    names = differing(own.files | own.inputs, theirs.files | theirs.inputs)
-    found = {name: Change.COMMAND if name.startswith(VARIABLE) else Change.SOURCE for name in names}
-    if not theirs.inputs:  # up to release 0.11
-        changed = differing(own.variables, theirs.variables)
-        found |= {name: Change.COMMAND for one in changed if (name := f"{VARIABLE} {one}") in own.inputs}
-    if own.main and theirs.main and own.main != theirs.main:
-        found["the script"] = Change.SOURCE
-    if digested(own.arguments).split() != digested(theirs.arguments).split():
-        found[ARGUMENTS] = Change.COMMAND
-    return found
 
 
 def case_in_folder(
@@ -48,12 +37,10 @@ def refusal_of(case: Case, found: Collection[str], folder: str, by_hand: str) ->
     model of a finished job."""
     if rule(case) is not Action.REFUSE:
         return ""
-    why, way = "in the default folder: to continue that", f"add --folder {shlex.quote(folder)}"
+    job, way = "the job in the default folder", f"add --folder {shlex.quote(folder)}"
     if case.state is State.FINISHED and not case.trains:
-        why = "that has ended, and would train nothing: to continue with its model"
-        way = f"{by_hand}, or raise until or epochs"
-    differs = f"this launch differs in {some(list(found))} from the job"
-    return f"{differs} {why}, {way}; to begin anew, give another --folder"
+        job, way = "the job that has ended, and would train nothing", f"{by_hand}, or raise until or epochs"
+    return refusal(f"this launch differs in {some(list(found))} from {job}", way, "give another --folder")
 
 
 def options_of(arguments: str) -> dict[str, str]:

@@ -13,14 +13,15 @@ from typing import Literal, NamedTuple
 
 
 class Change(enum.Flag):
-    """How a start differs from the experiment of a job."""
+    """How a start differs from the experiment of a job. The higher the value, the more they differ."""
 
     NONE = 0
-    COMMAND = enum.auto()  # its arguments, or an environment variable that its source names
-    SOURCE = enum.auto()  # its code, or a file of settings
-    SETTINGS = enum.auto()  # what the Trainer is given: options, shapes and data
+    WEIGHTS = enum.auto()  # the initial ones, or a large seed. Both may be new at each start of one job
     SEED = enum.auto()  # one that is small enough to be chosen by hand
-    WEIGHTS = enum.auto()  # the initial ones, or a larger seed. Both may be new at each start of one job
+    SOURCE = enum.auto()  # its code, or a file of settings
+    COMMAND = enum.auto()  # its arguments, or an environment variable that its source names
+    SETTINGS = enum.auto()  # what the Trainer is given: options, shapes and data
+    PROGRAM = COMMAND | SOURCE
 
 
 class State(enum.Enum):
@@ -69,6 +70,10 @@ class Case(NamedTuple):
 
 def changes_in(differences: Mapping[str, Change]) -> Change:
     return reduce(or_, differences.values(), Change.NONE)
+
+
+def refusal(why: str, to_continue: str, to_begin: str) -> str:
+    return f"{why}: to continue, {to_continue}; to begin anew, {to_begin}"
 
 
 def rule(case: Case) -> Action:

@@ -24,18 +24,19 @@ from ftruntime.protocol.redaction import digested
 from .experiment import (
     SETTINGS_NAME,
     digest,
-    ends_in,
+    edits,
     given_files,
     named_settings,
-    restarts,
     slurm_attempt,
     small_file,
     variables_in,
 )
-from .in_folder import case_in_folder, changed_options, edits, only_raises_end, raises_end, refusal_of
+from .in_folder import END_OPTION, case_in_folder, changed_options, only_raises_end, raises_end, refusal_of
+from .table import State
 
 NOTE: Final = "experiment.json"
 VERDICT: Final = "verdict"  # of the present launch, once that is judged: whether it may finish the job
+_NAMED_NUMBER: Final = re.compile(rb"""\b(\w+)["']?(?: *(?:: int )?[:=] *|, type=int, default=)(\d[\d_]*)""")
 
 
 class _Note(msgspec.Struct, frozen=True):
@@ -58,7 +59,11 @@ def program_of(command: Sequence[str], files: Sequence[Path]) -> Program:
     texts = sources | _texts([*given_files(words), *named])
     variables = variables_in(sources.values())
     inputs = {name: digest(text) for name, text in texts.items()} | variables
-    return Program(digested(shlex.join(command)), inputs=inputs, constants=ends_in(texts.values(), variables))
+    pairs = (pair for text in texts.values() for pair in _NAMED_NUMBER.findall(text))
+    numbers = {name.decode(): number.decode().replace("_", "") for name, number in pairs}
+    numbers |= {name: os.environ.get(name, "") for name in (one.split()[-1] for one in variables)}
+    ends = {name: text for name, text in numbers.items() if text.isdecimal() and END_OPTION.fullmatch(name)}
+    return Program(digested(shlex.join(command)), inputs=inputs, constants=ends)
 
 
 def _is_result(option: str) -> bool:
@@ -77,14 +82,15 @@ def enter_folder(records: Path, own: Program, resumes: str, is_default: bool) ->
         then = _Note(Program(digested(os.fsdecode((records / "command").read_bytes()))))
     then = then if then is not None and resumes else _Note(own)
     found = edits(own, then.program)
-    is_longer, is_restart = _is_longer(own, then.program), restarts(slurm_attempt(), then.attempts)
+    is_longer = _is_longer(own, then.program)
     is_stage = bool(found) and any(not edits(own, stage) for stage in then.stages)
-    # An unfinished stage does not undo the one before it, at whose end such a launch would export at once.
-    is_behind = bool(found and then.stages) and not (is_longer or _is_longer(own, then.stages[-1]))
-    has_finished = then.has_finished or (is_behind and not (is_restart and list(found) == [ARGUMENTS]))
-    case = case_in_folder(found, has_finished, is_default, then.attempts)._replace(
+    case = case_in_folder(found, then.has_finished, is_default, then.attempts)._replace(
         trains=is_longer and not is_stage, extends=only_raises_end(own, then.program), repeats=is_stage
     )
+    # An unfinished stage does not undo the one before it, at whose end such a launch would export at once.
+    is_behind = bool(found and then.stages) and not (is_longer or _is_longer(own, then.stages[-1]))
+    if is_behind and not (case.is_restart and list(found) == [ARGUMENTS]):
+        case = case._replace(state=State.FINISHED)
     by_hand = f"give another --folder and add `{resumes}` to the script's arguments"
     if why := refusal_of(case, found, str(folder), by_hand):
         raise ConfigError(why)

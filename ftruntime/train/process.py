@@ -158,9 +158,9 @@ class RankProcess:
         until = begun.until or until
         if begun.step is not None:
             if begun.state is State.FINISHED and 0 < until < self.config.origin.step:
-                raise standalone.refusal(f"its until is {until}")
+                raise begun.refusal(f"its until is {until}")
             self._is_testing = True
-            test = StepTest(standalone, self.body, self.trainee, begun.step)
+            test = StepTest(begun, self._me, self.body, self.trainee)
             yield from test.works(self.drivers[0].device.state, self._first_work)
             self._is_testing = False
         if begun.records_step and self.entry.shelf is not None:

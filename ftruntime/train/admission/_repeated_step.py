@@ -26,7 +26,8 @@ from ftruntime.system.memory import Bytes
 from ftruntime.train.checkpoints._edits import Edits
 from ftruntime.train.checkpoints.restore import copy_of, load_state
 from ftruntime.train.loop.body import Body
-from ftruntime.train.membership.environment import environment
+from ftruntime.train.membership.environment import Environment
+from ftruntime.train.membership.restarts import Begun
 from ftruntime.train.membership.standalone import Standalone
 from ftruntime.train.model.bucket_groups import local, sampled_elements
 from ftruntime.train.model.replica_collectives import largest
@@ -110,14 +111,15 @@ class StepRecorder:
 
 
 class StepTest:
-    """Repeats the recorded ``step`` of the job that this start has taken. All ranks use it together."""
+    """Repeats the recorded step of the job that this start has ``begun``. All ranks use it together."""
 
-    def __init__(self, standalone: Standalone, body: Body, trainee: TorchTrainee, step: RecordedStep) -> None:
-        self._standalone = standalone
-        self._me = environment(standalone.variables)
+    def __init__(self, begun: Begun, me: Environment, body: Body, trainee: TorchTrainee) -> None:
+        assert begun.step is not None
+        self._begun = begun
+        self._me = me
         self._body = body
         self._trainee = trainee
-        self._step = step
+        self._step = begun.step
 
     def works(self, state: RankState, warm_up: Callable[[], Work]) -> Iterator[Work]:
         """Yield the step once or twice. Raises ConfigError if this script computes otherwise."""
@@ -126,7 +128,7 @@ class StepTest:
         try:
             if not _is_usable(self._step.gradient):
                 self._cannot_test("the job has recorded no usable gradient")
-            elif self._load_checkpoint() if self._step.checkpoint else self._load_own_weights():
+            elif self._load():
                 state.step = self._step.gradient.step  # the loss may depend on ``job.step``
                 yield from self._comparing(warm_up)
             else:
@@ -137,23 +139,19 @@ class StepTest:
             self._trainee.installed()
             state.step = newest_step
 
-    def _load_checkpoint(self) -> bool:
-        path = location(self._step.checkpoint)
-        try:
-            edits = Edits(self._trainee, is_trained=self._step.gradient.step > 0)
-            load_state(self._trainee, path, self._me.position, self._me.ranks, all_buffers=True, edits=edits)
-        except BadCheckpoint:
-            return False
-        return True
-
-    def _load_own_weights(self) -> bool:
-        is_loaded = False
+    def _load(self) -> bool:
+        """Return whether all ranks have loaded the weights from which the step was computed."""
+        step, trainee, me, is_loaded = self._step, self._trainee, self._me, False
         with contextlib.suppress(OSError, BadCheckpoint):
-            load_weights(self._trainee, self._step, self._me.position)
+            if step.checkpoint:  # up to format 5
+                edits = Edits(trainee, is_trained=step.gradient.step > 0)
+                load_state(trainee, location(step.checkpoint), me.position, me.ranks, True, edits=edits)
+            else:
+                load_weights(trainee, step, me.position)
             is_loaded = True
         if largest(not is_loaded):
             return False
-        self._trainee.installed()
+        trainee.installed()
         return True
 
     def _comparing(self, warm_up: Callable[[], Work]) -> Iterator[Work]:
@@ -166,7 +164,7 @@ class StepTest:
             self._cannot_test("the script computes another gradient each time for the same samples")
         elif mismatch := own.mismatch(of_job, MAYBE_EDITED):
             why = f"its gradient is {100 * mismatch.distance:.3g}% apart from that job's"
-            raise self._standalone.refusal(why, is_other=True)
+            raise self._begun.refusal(why, is_other=True)
 
     def _repeating(self, work: Work) -> Generator[Work, None, Result]:
         recorded = self._step.gradient
@@ -176,8 +174,8 @@ class StepTest:
         return gradient
 
     def _cannot_test(self, why: str) -> None:
-        if self._standalone.begun.needs_proof:
-            raise self._standalone.refusal(why)
+        if self._begun.needs_proof:
+            raise self._begun.refusal(why)
         if not self._me.position:
             say(f"this restart has not tested whose job it continues, since {why}")
 

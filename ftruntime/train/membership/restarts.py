@@ -12,7 +12,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -47,8 +47,8 @@ from ftruntime.observe import say
 from ftruntime.protocol.description import Program
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.resume.alive import Sign
-from ftruntime.resume.alone import Export, Start, cannot_tell, choose, state_of
-from ftruntime.resume.choice import Choice
+from ftruntime.resume.alone import BEGIN, Export, Start, cannot_tell, choose, state_of
+from ftruntime.resume.choice import Choice, newest
 from ftruntime.resume.experiment import digests_of_file, is_slurm_chain, slurm_attempt, variables_in
 from ftruntime.resume.table import Action, State
 from ftruntime.train.model.replica_collectives import gathered
@@ -83,6 +83,7 @@ class Begun(NamedTuple):
     records_step:  whether a restart may need a step to repeat (``admission/_repeated_step.py``)
     step:          one that this start must repeat
     needs_proof:   whether it is refused if that turns out to be impossible
+    twins:         the checkpoints of the unfinished jobs that look the same
     is_later:      whether the process has made a job before
     """
 
@@ -95,7 +96,14 @@ class Begun(NamedTuple):
     records_step: bool = False
     step: RecordedStep | None = None
     needs_proof: bool = False
+    twins: tuple[str, ...] = ()
     is_later: bool = False
+
+    def refusal(self, why: str, is_other: bool = False) -> ConfigError:
+        """Return the error that gives the job back. It ``is_other`` if that is certain."""
+        if is_other and self.twins:
+            return ConfigError(cannot_tell(why, self.twins, "give each Trainer its own job=, and set"))
+        return ConfigError(cannot_tell(why, [self.begin_with]))
 
 
 @dataclass
@@ -142,50 +150,45 @@ class Restarts:
             number=len(process.taken),
             array_task=variables.get("SLURM_ARRAY_TASK_ID", ""),
         )
+        is_base = process.is_base or self._given != process.given  # or the script has set it itself
+        self._start = Start(
+            self._note, None, request and request.export, process.taken.keys(), is_base, is_slurm_chain()
+        )
         self._sources: dict[str, bytes] = {}
-        self._choice = Choice(Action.BEGIN)
         self._jobs: list[StoredJob] = []
+        self._own: StoredJob | None = None
         self._begun = Begun()
         self._sign: Sign | None = None
         self._is_recorded = False
 
-    def look(self, saves: bool = True) -> Choice:
+    def look(self) -> Choice:
         """Read the stored jobs, and return the choice as far as it is known before there is a Trainer."""
         here, request = self._note, self._request
-        if not (saves or self._given or request):
-            return self._choice
         self._sources = sources = modules()[0]
         hints = variables_in(sources.values())
         if not hasattr(sys.modules["__main__"], "__file__"):  # as from standard input, which is gone
             code = repr(sys.orig_argv) if sys.argv[0] == "-c" else self._process.name
             hints[f"{VARIABLE} of the code"] = checksum_of(code.encode())
         if request is not None:
-            hints |= {
-                OUTPUT_DIR: here.folder,
-                EXPORT: repr(request.export and (request.export, request.source)),
-            }
+            export = request.export and (request.export, request.source)
+            hints |= {OUTPUT_DIR: here.folder, EXPORT: repr(export)}
         notes = {place: job_notes(place) for place in self._places()}
         near = [place for place, noted in notes.items() if any(map(self._is_near, noted.values()))]
         files = _digests(sources | used_settings(sources, others=near))
         self._note = here = replace(here, description=replace(here.description, hints=hints, files=files))
         add_earlier_starts(notes, here, self._agents, script_variables(sys.argv[:1]))
-        resumes = request is not None and request.export is not None
-        for place, noted in notes.items():
-            if request is not None and place == request.output_dir / IN_OUTPUT:  # which may have moved
-                noted |= {one: replace(note, folder=here.folder) for one, note in noted.items()}
-            elif request is not None and (str(place.resolve()) == request.place or self._place):
-                add_earlier_saves(noted, request.source or request.output_dir)
-            may_continue = resumes or self._given or any(map(self._is_near, noted.values()))
-            # Only a framework's checkpoint leads to an earlier step.
-            stored = stored_jobs(place, noted, old_milestones=resumes) if may_continue else []
-            found = {job.id: job for job in stored}
-            self._jobs += [found.get(one) or StoredJob(one, str(place), note) for one, note in noted.items()]
-        self._jobs = migrated(list(map(_with_end, self._jobs)))
-        return choose(self._start(can_test=True), self._jobs)
+        self._jobs = migrated([job for place in notes for job in self._jobs_in(place, notes[place])])
+        if path := self._given:  # the ranks report it if that is no checkpoint
+            given = StoredJob(
+                job_of(location(path)), note=_note_of(path), saved=(Saved(True, 0, 0, 0, path),)
+            )
+            self._start = self._start._replace(given=given)
+        return choose(self._start._replace(note=here), self._jobs)
 
     def likely_place(self, saves: bool) -> str:
         """Return where the job will probably keep its checkpoints, or "" if it certainly has none."""
-        choice = self.look(saves := saves or bool(self._place))
+        saves = saves or bool(self._place)
+        choice = self.look() if saves or self._given or self._request else BEGIN
         earlier = choice.own or choice.twins
         return earlier[0].place if earlier else self._own_place() if saves else ""
 
@@ -197,9 +200,8 @@ class Restarts:
             program = replace(program, weights="")
         own = described(self._note.description, script, program, int(os.environ.get("WORLD_SIZE", "1")))
         given = _digests(given_settings(location(place) if place else None))
-        own = replace(own, files=(own.files or {}) | given)
-        self._note = replace(self._note, description=own, started_unix_s=time.time())
-        self._choice = choice = self._chosen(can_test)
+        self._note = replace(self._note, description=replace(own, files=(own.files or {}) | given))
+        choice = self._among_dead(self._start._replace(note=self._note, can_test=can_test))
         if choice.action is Action.REFUSE:
             raise ConfigError(choice.message)
         if choice.message:
@@ -207,45 +209,50 @@ class Restarts:
         elif choice.action is Action.BEGIN and not (self._request and self._request.load):
             self._mention_earlier_job(bool(place))
         parent = choice.checkpoint if self._given and choice.action is Action.BRANCH else ""
-        job = choice.own[0] if choice.own else self._new_job(place, parent)
-        process, then, state = self._process, job.note, state_of(job)
+        self._own = next(iter(choice.own), None)
+        job = self._own or self._new_job(place, parent)
+        self._take(job, parent, choice.replaced)
+        # As under the launcher, a stop is final only once the script has gone on to its next Trainer.
+        ended, state = choice.replaced if parent and choice.replaced else job, state_of(job)
+        self._begun = Begun(
+            job.place,
+            job.id,
+            choice.checkpoint,
+            job.note.key,
+            until=ended.stopped_at if ended.note.loop == "followed" else 0,
+            state=state if job.saved else State.INTERRUPTED,
+            records_step=bool(job.place) and can_test and own.command[NAME] == "job",
+            step=job.note.step if choice.action is Action.TEST else None,
+            needs_proof=state is State.FINISHED or bool(choice.twins or choice.message),
+            twins=tuple(newest([one]) for one in choice.twins if state_of(one) is not State.FINISHED),
+            is_later=self._note.number > 0,
+        )
+        return self._begun
+
+    def _take(self, job: StoredJob, parent: str, replaced: StoredJob | None) -> None:
+        """Make ``job`` one of this process's trials, and put what it inherits into the note."""
+        process, here, then = self._process, self._note, job.note
         if job.place:
             process.taken[job.id] = job.place
             given_settings(location(job.place))  # so that the marks of its outputs go there
             used_settings(self._sources, location(job.place))
-        if (joined := choice.replaced or job).note.shares(self._note, ARGUMENTS):
-            process.name = joined.note.process or process.name
-        process.is_base |= bool(parent) and choice.replaced is None and not self._note.number
+        if (joined := (replaced or job).note).shares(here, ARGUMENTS):
+            process.name = joined.process or process.name
+        process.is_base |= bool(parent) and replaced is None and not here.number
         if "the size of the data" in then.description.values:  # all that it has noted of data from no seed
-            own = replace(own, values=then.description.values)
-        earlier = (pair for pair in then.attempts.items() if pair[0] not in self._attempts)
+            here = replace(here, description=replace(here.description, values=then.description.values))
+        earlier = (pair for pair in then.attempts.items() if pair[0] not in here.attempts)
         self._note = replace(
-            self._note,
-            attempts=dict(latest(earlier)) | self._attempts,
-            description=own,
+            here,
+            attempts=dict(latest(earlier)) | here.attempts,
             process=process.name,
             key=then.key,
             goes_on=then.goes_on,
             exported=then.exported,
             parent=parent or then.parent,
             started_unix_s=then.started_unix_s or time.time(),
-            replaces=choice.replaced.id if choice.replaced else then.replaces,
+            replaces=replaced.id if replaced else then.replaces,
         )
-        # As under the launcher, a stop is final only once the script has gone on to its next Trainer.
-        ended = choice.replaced if parent and choice.replaced else job
-        self._begun = Begun(
-            job.place,
-            job.id,
-            choice.checkpoint,
-            then.key,
-            until=ended.stopped_at if ended.note.loop == "followed" else 0,
-            state=state if job.saved else State.INTERRUPTED,
-            records_step=bool(job.place) and can_test and own.command[NAME] == "job",
-            step=then.step if choice.action is Action.TEST else None,
-            needs_proof=state is State.FINISHED or bool(choice.twins or choice.message),
-            is_later=self._note.number > 0,
-        )
-        return self._begun
 
     @property
     def lacks_record(self) -> bool:
@@ -266,22 +273,15 @@ class Restarts:
             if note is not None and (note.loop == "ended" or (note.left and note.loop == "open")):
                 note_job(location(where), job_id, replace(note, loop="followed"))
         self.note()
-        for job in self._choice.own[:1]:
-            rotate_restarts(job)
-            delete(place / f"trial-{job.id}")
+        if self._own is not None:
+            rotate_restarts(self._own)
+            delete(place / f"trial-{begun.job_id}")
 
     def note(self, **changes: Any) -> None:
         """Store the job's note with ``changes``, unless this start has recorded nothing."""
         self._note = replace(self._note, **changes)
         if self._is_recorded:
             note_job(location(self._begun.place), self._begun.job_id, self._note)
-
-    def refusal(self, why: str, is_other: bool) -> str:
-        """Return why the job that ``begin`` has taken is given back. It ``is_other`` if that is certain."""
-        unfinished = [job for job in self._choice.twins if state_of(job) is not State.FINISHED]
-        if not (is_other and unfinished):
-            return cannot_tell(why, self._choice.own).message
-        return cannot_tell(why, unfinished, "give each Trainer its own job=, and set").message
 
     def leave(self) -> None:
         if self._sign is not None:
@@ -302,33 +302,31 @@ class Restarts:
     def _is_near(self, note: JobNote) -> bool:
         return note.shares(self._note, ARGUMENTS) or bool(note.attempts.keys() & self._note.attempts)
 
-    def _chosen(self, can_test: bool) -> Choice:
+    def _jobs_in(self, place: Path, noted: dict[str, JobNote]) -> Iterator[StoredJob]:
+        request, resumes = self._request, self._start.export is not None
+        if request is not None and place == request.output_dir / IN_OUTPUT:  # which may have moved
+            noted = {one: replace(note, folder=self._note.folder) for one, note in noted.items()}
+        elif request is not None and (str(place.resolve()) == request.place or self._place):
+            add_earlier_saves(noted, request.source or request.output_dir)
+        may_continue = resumes or self._given or any(map(self._is_near, noted.values()))
+        # Only a framework's checkpoint leads to an earlier step.
+        found = (
+            {job.id: job for job in stored_jobs(place, noted, old_milestones=resumes)} if may_continue else {}
+        )
+        return (_with_end(found.get(one) or StoredJob(one, str(place), note)) for one, note in noted.items())
+
+    def _among_dead(self, start: Start) -> Choice:
         """Choose among the jobs that are not alive. Asking takes time, so only some are asked."""
-        signs: dict[str, Sign] = {}
+        jobs, signs = self._jobs, dict[str, Sign]()
         while True:
-            choice = choose(self._start(can_test), self._jobs)
+            choice = choose(start, jobs)
             asked = [job for job in (*choice.own, *choice.twins) if job.id not in signs]
             if not asked:
                 self._sign = signs[choice.own[0].id] if choice.own else None
                 return choice
             signs |= {job.id: Sign(location(job.place), job.id, self._attempts) for job in asked}
             alive = {job.id for job in asked if not signs[job.id].is_free()}
-            self._jobs = [job._replace(is_alive=True) if job.id in alive else job for job in self._jobs]
-
-    def _start(self, can_test: bool) -> Start:
-        given, process = None, self._process
-        if self._given:  # the ranks report it if that is no checkpoint
-            saved = (Saved(True, 0, 0, 0, self._given),)
-            given = StoredJob(job_of(location(self._given)), note=_note_of(self._given), saved=saved)
-        return Start(
-            self._note,
-            given=given,
-            export=self._request.export if self._request else None,
-            taken=list(process.taken),
-            is_base=process.is_base or self._given != process.given,  # or the script has set it itself
-            can_test=can_test,
-            is_chain=is_slurm_chain(),
-        )
+            jobs = [job._replace(is_alive=True) if job.id in alive else job for job in jobs]
 
     def _places(self) -> list[Path]:
         request = self._request

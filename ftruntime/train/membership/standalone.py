@@ -108,10 +108,6 @@ class Standalone:
         if self._recording is not None:
             self._recording.join()
 
-    def refusal(self, why: str, is_other: bool = False) -> ConfigError:
-        """Return the error that gives back the job which this start has taken. All ranks must call it."""
-        return ConfigError(self._ask(lambda: self._restarts.refusal(why, is_other)))
-
     def _ask[T](self, act: Callable[[], T]) -> T:
         try:
             return at_first_rank(self._position, act)

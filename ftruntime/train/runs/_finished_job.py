@@ -24,7 +24,7 @@ from ftruntime.protocol.description import Program, differing
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ledger import exhausted
 from ftruntime.protocol.setting import Scope
-from ftruntime.resume.in_folder import edits
+from ftruntime.resume.experiment import edits
 from ftruntime.resume.table import State
 from ftruntime.system.memory import Bytes
 from ftruntime.train.checkpoints.restore import copy_of, load_state, load_tensors

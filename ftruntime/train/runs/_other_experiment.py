@@ -23,10 +23,10 @@ from ftruntime.checkpoints.runs import INITIAL, Run, run_of
 from ftruntime.health.failure_record import _JOB_FINISHED, FailureRecord, write_failure
 from ftruntime.protocol.description import CHOSEN_SEED, Program
 from ftruntime.protocol.ledger import exhausted
+from ftruntime.resume.experiment import edits
 from ftruntime.resume.in_folder import (
     case_in_folder,
     changed_options,
-    edits,
     may_mend_export,
     only_raises_end,
     refusal_of,

@@ -37,7 +37,7 @@ from ftruntime.protocol.record import Record
 from ftruntime.protocol.recovery import newest_of
 from ftruntime.protocol.setting import Scope
 from ftruntime.resume.choice import branched
-from ftruntime.resume.in_folder import edits
+from ftruntime.resume.experiment import edits
 from ftruntime.train.membership.environment import new_job_id
 from ftruntime.train.membership.life_numbers import read_store
 from ftruntime.train.model.replica_collectives import at_first_rank
@@ -74,6 +74,7 @@ class Found(NamedTuple):
     programs:       by replica, the fingerprint of the script (code, data, weights) that it last ran
     is_miscounted:  whether the run has ended to count its sampler's epochs again
     given:          read only if the job has nothing to go on from
+    abandoned:      a stopped ``run`` of this phase that has saved nothing, and that a new one replaces
     """
 
     head: Head | None = None
@@ -84,6 +85,7 @@ class Found(NamedTuple):
     job_id: str = ""
     is_miscounted: bool = False
     given: Given | None = None
+    abandoned: Run | None = None
 
     @property
     def has_state(self) -> bool:
@@ -110,6 +112,8 @@ def find(request: Request) -> Found:
         phase.locate(path.parent, path.name)
     else:
         phase.locate(None, None)
+    if not (found.has_state or phase.end or phase.is_new):
+        found = found._replace(abandoned=run)
     is_later_phase = phase.end or phase.is_new or (phase.earlier and (head or run))
     if path is not None and not (is_later_phase or found.has_state):
         with failing_to_begin(request, path):

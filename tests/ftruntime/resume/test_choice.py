@@ -273,6 +273,22 @@ def test_a_later_slurm_job_is_a_further_run_or_the_next_of_a_chain(starts, left,
             assert Path(found).resolve() == saved
 
 
+@pytest.mark.parametrize("seeds", [(4711, 815), (4_000_000, 9_999_999)], ids=str)
+@pytest.mark.parametrize(("left", "is_array"), [("break", False), ("break", True), ("", True)])
+def test_a_chain_that_draws_its_seeds_is_refused_but_runs_side_by_side_are_not(starts, left, is_array, seeds):
+    def start(number, seed, **more):
+        task = {"SLURM_ARRAY_JOB_ID": 7, "SLURM_ARRAY_TASK_ID": number} if is_array else {}
+        return starts.alone(program=Program(seed=seed), SLURM_JOB_ID=70 + number, **task, **more)
+
+    first, _ = start(0, seeds[0], left=left), start(1, 5, left=left)
+    save(*first[:2])
+    assert not start(2, 99, left=left)[2], "a later run has begun since"
+    saved = save(*start(3, seeds[0] + 10, left=left)[:2])
+    with pytest.raises(ConfigError, match=f"{saved.parent.name}.*the seed.*BEGIN_WITH.*FTHSDP_CHECKPOINTS"):
+        start(4, seeds[1])
+    assert Path(start(4, seeds[1], FTHSDP_BEGIN_WITH=saved)[2]).resolve() == saved
+
+
 @pytest.mark.parametrize("seed", [LARGE[0], NONE[0]], ids=["drawn", "none"])
 def test_each_task_of_a_resubmitted_array_continues_its_own_job(starts, seed):
     def task(array, index):

@@ -73,7 +73,7 @@ class Site:
 
     def _train(self, process, trial):
         own = trial.experiment
-        torch.manual_seed(own.seed)
+        torch.manual_seed(trial.seed)
         model = torch.nn.ParameterDict({"steps": torch.zeros(MOST_EXPERIMENTS)})
         optimizer = torch.optim.SGD(model.parameters(), 1.0 + own.rate)
         job = Trainer(model, optimizer, DataLoader(range(99)), save_every=100, job=trial.name)

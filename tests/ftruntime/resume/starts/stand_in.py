@@ -103,10 +103,10 @@ class Site:
         restarts, own = Restarts(trial.name, None), trial.experiment
         try:
             place = restarts.likely_place(saves=True)
-            begun = restarts.begin({"lr": str(own.rate)}, Program(seed=own.seed), place, can_test=True)
+            begun = restarts.begin({"lr": str(own.rate)}, Program(seed=trial.seed), place, can_test=True)
             found = self._states.get(begun.begin_with, Outcome())
             if begun.step is not None and begun.step.folder != repr(own):
-                raise ConfigError(restarts.refusal("its gradient differs", is_other=True))
+                raise begun.refusal("its gradient differs", is_other=True)
             if begun.state is State.INTERRUPTED:
                 restarts.record()
             restarts.note(goes_on=begun.is_later)

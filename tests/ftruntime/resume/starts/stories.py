@@ -33,6 +33,7 @@ class Trial(NamedTuple):
     until: int
     name: str
     fate: str
+    seed: int
 
 
 class Process(NamedTuple):
@@ -74,6 +75,9 @@ class Story:
         self.breaks &= self.is_alone
         if self.shape != "one" and self.swept == "loss" and not (self.in_one_process or self.has_names):
             self.has_slurm = True  # or nothing tells such trials from one command that is run again
+        self.seeds = Random(f"seeds {seed}")  # apart, so that other stories keep their numbers
+        self.draws_seeds = self.is_alone and self.shape == "one" and self.seeds.random() < 0.3
+        self.is_array = self.draws_seeds and self.has_slurm and self.seeds.random() < 0.5  # a chain by %1
         self.interrupted = {}  # by experiment and folder, the date of the last save, and its least step
         self.paused = set()  # the experiments whose script has left its loop
         self.finished = {}  # by folder, the step at which its job has finished
@@ -98,6 +102,8 @@ class Story:
             self.clock += 1000
             job, count = (job, count + 1) if how == "requeue" else (self.clock // 1000, 0)
             slurm = {"SLURM_JOB_ID": str(job), "SLURM_RESTART_COUNT": str(count)} if self.has_slurm else {}
+            if self.is_array:
+                slurm |= {"SLURM_ARRAY_JOB_ID": "1", "SLURM_ARRAY_TASK_ID": str(job % 1000)}
             self.log.append(f"{how} {slurm}")
             self.is_rerun = not is_first
             if not self.attempt(base, how, slurm, is_cut=attempt < 3 and self.random.random() < 0.75):
@@ -134,7 +140,8 @@ class Story:
             experiment = replace(base, **{self.swept: getattr(base, self.swept) + number})
             until = STEPS * (number + 1) if self.shape == "stages" and not self.is_alone else STEPS
             name = f"trial-{number}" if self.has_names and self.is_alone else "job"
-            yield Trial(experiment, until, name, "breaks" if self.breaks else "finishes")
+            seed = self.seeds.randrange(10**6, 10**9) if self.draws_seeds else experiment.seed
+            yield Trial(experiment, until, name, "breaks" if self.breaks else "finishes", seed)
 
     def judge(self, trial, outcome, folder, how, is_first, is_last):
         own, place = trial.experiment, "" if self.is_alone else folder
@@ -186,6 +193,8 @@ class Story:
 
     def is_honest(self, how):
         """Whether the manual promises that this sequence meets no refusal."""
+        if self.draws_seeds and (self.breaks or self.is_array or self.is_dated):
+            return False
         if self.is_dated:
             return self.shape == "one" and not self.is_changed and (self.is_alone and not self.breaks)
         if not self.is_alone:
