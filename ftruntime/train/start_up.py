@@ -509,7 +509,7 @@ class StartUp:
         def named() -> TorchShelf | None:
             resumed = self._resumed
             is_named = resumed.loaded.stateless or "initial_digest" in settings
-            digest = of_data if is_named else recording.initial_digest(resumed, self.config, of_data)
+            digest = of_data if is_named else recording.initial_digest(resumed, of_data)
             self.config = recording.named(resumed, self.config, digest)
             if me.checkpoints is None:
                 return None

@@ -71,20 +71,15 @@ def load(entry: Entry, found: Found, request: Request, held: Loaded) -> Loaded:
     me, head = request.me, found.head
     if isinstance(entry, Join):
         return _joined(entry, head, request, held)
-    if found.run is not None and not found.has_state and not (request.phase.end or request.phase.is_new):
-        _announce(request, request.changes(found.run))
+    if found.abandoned is not None:
+        _announce(request, request.changes(found.abandoned))
     if isinstance(entry, Begin):
         is_new = request.program and head is None and not (request.phase.end or request.phase.is_new)
-        with contextlib.suppress(OSError):  # several jobs may share the folder, so none is loaded unasked
-            if (
-                is_new
-                and not me.position
-                and launched()
-                and me.checkpoints
-                and (last := last_written(me.checkpoints))
-            ):
-                setting = f"FTHSDP_BEGIN_WITH={shlex.quote(str(last))}"
-                say(f"the store knows no job, so a new one begins; to continue, set {setting}")
+        if is_new and not me.position and launched() and me.checkpoints:
+            with contextlib.suppress(OSError):  # several jobs may share the folder, so none is loaded unasked
+                if last := last_written(me.checkpoints):
+                    setting = f"FTHSDP_BEGIN_WITH={shlex.quote(last)}"
+                    say(f"the store knows no job, so a new one begins; to continue, set {setting}")
         return held
     if found.given is not None:
         with failing_to_begin(request, entry.checkpoint):

@@ -20,7 +20,6 @@ from ftruntime.observe import say
 from ftruntime.protocol._job_seeds import JobSeeds
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.plan import beginning
 from ftruntime.protocol.setting import Scope
 from ftruntime.resume.experiment import slurm_attempt
 from ftruntime.train.checkpoints.initial_state import mark_start
@@ -38,33 +37,11 @@ from .resumption import Resumed
 from .script_program import NEW_JOB
 
 
-def _abandoned(resumed: Resumed) -> Run | None:
-    """Return a stopped run that has saved nothing, and that this one replaces."""
-    return None if resumed.found.has_state or resumed.request.phase.is_new else resumed.found.run
-
-
-def initial_digest(resumed: Resumed, config: JobConfig, data_digest: str) -> str:
+def initial_digest(resumed: Resumed, data_digest: str) -> str:
     """Return the hash of the trainee's state and the data, of the kind that names the job."""
-    request, me = resumed.request, resumed.request.me
-    if run := resumed.previous if resumed.joins else _abandoned(resumed):
-        fast = run.config.initial_digest.rpartition(":")[2].startswith(FAST_DIGEST)
-        return state_digest(request.trainee, fast) + data_digest
-    digest = state_digest(request.trainee) + data_digest
-
-    def has_other_name() -> bool:  # only the store knows a job without checkpoints
-        head = read_store(me, config.job, QUIET_S)[0].head
-        own = beginning(replace(config, initial_digest=digest)).lineage
-        return head is not None and head.chain[0].lineage != own
-
-    may_be_older = digest.startswith(FAST_DIGEST) and request.program and me.checkpoints is None
-    if (
-        may_be_older
-        and me.replicas > 1
-        and not request.phase.is_new
-        and at_first_rank(me.position, has_other_name)
-    ):
-        return state_digest(request.trainee, fast=False) + data_digest
-    return digest
+    run = resumed.previous if resumed.joins else resumed.found.abandoned
+    is_fast = run is None or run.config.initial_digest.rpartition(":")[2].startswith(FAST_DIGEST)
+    return state_digest(resumed.request.trainee, is_fast) + data_digest
 
 
 def named(resumed: Resumed, config: JobConfig, digest: str) -> JobConfig:
@@ -77,11 +54,8 @@ def named(resumed: Resumed, config: JobConfig, digest: str) -> JobConfig:
     if resumed.joins and run and (resumed.loaded.stateless or run.config.initial_digest.endswith(digest)):
         digest = run.config.initial_digest
     config = replace(config, initial_digest=digest, random_key=resumed.loaded.config.random_key)
-    if (
-        isinstance(resumed.entry, Continue)
-        and run
-        and (seeds := JobSeeds.of(config)) != JobSeeds.of(run.config)
-    ):
+    seeds = JobSeeds.of(config)
+    if isinstance(resumed.entry, Continue) and run and seeds != JobSeeds.of(run.config):
         config = replace(config, random_key=f"{config.random_key}-{seeds.draws}")
     if resumed.joins or not request.program or request.me.checkpoints is None:
         return config
@@ -99,9 +73,8 @@ def _unused_prefix(resumed: Resumed, config: JobConfig) -> str:
             folder = request.folder_of(replace(config, initial_digest=prefix + config.initial_digest))
             if not any(folder.glob("step-*")):
                 break
-            if (head := read_store(request.me, config.job, QUIET_S)[0].head) and request.folder_of(
-                head
-            ) == folder:
+            head = read_store(request.me, config.job, QUIET_S)[0].head
+            if head and request.folder_of(head) == folder:
                 break
             prefix = f"{job_id}-{number}:"
     return prefix
@@ -120,11 +93,8 @@ def describe(resumed: Resumed, config: JobConfig, feed: dict[str, int], counted:
         if me.position == 0 and replace(config, **shared).digest() != run.config.digest():
             changes = [c for c in config_changes(run.config, config, derived=True) if c.kind is Scope.STATE]
             raise MisfitError(f"the job cannot change {listed(changes)}: undo that; {NEW_JOB}")
-    if (
-        (old := _abandoned(resumed))
-        and old.config.initial_digest != config.initial_digest
-        and not me.position
-    ):
+    old = resumed.found.abandoned
+    if old and old.config.initial_digest != config.initial_digest and not me.position:
         say(f"replica {me.replica}: the job has saved no step, and begins anew with other weights or data")
     program = request.own if request.program else None
     if request.program and run:
