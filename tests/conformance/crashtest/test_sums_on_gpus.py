@@ -76,4 +76,4 @@ def test_wrong_sums_are_found_without_a_fault_even_if_the_job_falls_back(prepare
 
 def test_sums_that_are_wrong_only_in_a_rebuilt_ring_are_found_with_the_default_batch(prepared):
     test = prepared("stale-role elastic")
-    assert test.report.ok and test.try_case(CRASH).aspects == {Aspect.SUMS}
+    assert test.report.ok and test.try_case(CRASH).aspects == {Aspect.SUMS, Aspect.GRADIENTS}

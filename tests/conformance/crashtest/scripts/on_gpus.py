@@ -64,7 +64,7 @@ if "foreign-kernel" in wanted:
 if "graphed" in wanted:
     torch.cuda.make_graphed_callables(model, (torch.ones(3, 8, dtype=dtype, device=local_device()),))
 
-loader = DataLoader(torch.randn(256, 8, dtype=dtype), batch_size=3)
+loader = DataLoader(torch.randn(24, 8, dtype=dtype), batch_size=3)
 batch = {} if "elastic" in wanted else {"batch": "constant"}
 job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), loader, max_norm=0.5, save_every=2, **batch)
 for step in job.steps(until=12):
