@@ -99,6 +99,7 @@ _POINT_WORDS: Final = {
     "vote.yes": "during the vote on {}",
     "leader.voted": "after the vote on {}",
     "store.put": "at a write to the store in {}",
+    "store.commit": "while the store commits {}",
     "tree.apply": "at the commit of {}",
     "apply.begin": "before the optimizer update of {}",
     "apply.done": "after the optimizer update of {}",

@@ -406,7 +406,7 @@ class LaunchedJob:
             log_failed_step(self._options.folder / "journals", step, failure.samples)
             remedy = f"If {describe_samples(failure.samples)} are the cause, run `{tell} skip {step}` and"
         revive = f"{tell} revive --replica {replica}"
-        say_error(f"the job trains on without replica {replica}. {remedy} `{revive}`")
+        say_error(f"replica {replica} stays out; the job goes on if another can train. {remedy} `{revive}`")
 
     def _doubt_candidate(self, replica: Replica) -> None:
         """Hold a script's exit status against a candidate, as its ranks do with an exception."""

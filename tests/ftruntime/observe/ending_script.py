@@ -52,7 +52,7 @@ def train():
         while (
             step.number == 8
             and "one_raises" in WAYS
-            and "trains on without" not in Path("output.txt").read_text()
+            and "stays out; the job goes on" not in Path("output.txt").read_text()
         ):
             time.sleep(0.05)
     if "export_fails" in WAYS:

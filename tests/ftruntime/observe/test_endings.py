@@ -82,7 +82,7 @@ def do(job, launcher, act):
         job.runs_until((job.folder / "ready").exists)
     for word in act.split():
         if word == "alone":
-            job.until_printed("trains on without")
+            job.until_printed("stays out; the job goes on")
         elif word == "tell":
             assert job.exit_status(job.fthsdp("tell", "run", "stop")) == 0, job.output
         else:
