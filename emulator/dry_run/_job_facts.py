@@ -76,7 +76,7 @@ def model_size(trainee: TorchTrainee, layout: ReplicaLayout) -> ModelSize:
 def seeking(feed: IteratedFeed, config: JobConfig) -> Seeking | None:
     """Time a new reader of the first shard, unless the stream has a state with which it can seek."""
     with suppress(SampleError):  # the step that trains such a batch reports it
-        if feed._can_seek():
+        if feed._can_seek:
             return None
         reader = feed._open_shard(0, Bookmarks(None, 1))
         reader.get(0)  # which fills its buffers

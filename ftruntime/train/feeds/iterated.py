@@ -17,7 +17,7 @@ import math
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import count, takewhile
 from pathlib import Path
 from typing import Any
@@ -140,7 +140,7 @@ class IteratedFeed(Feed):
 
     def slow_takeover(self) -> str:
         """Return why each failure would stop a constant batch for long, or "". All ranks call it together."""
-        if self._is_whole or not largest(not self._can_seek()):
+        if self._is_whole or not largest(not self._can_seek):
             return ""
         return (
             f"{self._name} cannot seek, so after each failure the job would wait until a shard is read again "
@@ -148,6 +148,7 @@ class IteratedFeed(Feed):
             'batch="elastic" to train smaller steps meanwhile'
         )
 
+    @cached_property
     def _can_seek(self) -> bool:
         return self._open_shard(0).resumes(loads=self._is_whole)
 
@@ -191,6 +192,7 @@ class IteratedFeed(Feed):
             self._first, _ = self._open_shard(0).get(0)
             has_repeated = self._is_new and not largest(quick_fingerprint(self._first) != before)
         self._identity = fingerprint(self._first)
+        self._first_hash = quick_fingerprint(self._first) if self._shares == 1 else ""  # that of shard 0
         if self._shares > 1:
             self._identity = replica_digest(self._identity.encode())
         elif self._is_new and not self._is_whole and largest(self._identity != of_first_rank(self._identity)):
@@ -482,7 +484,7 @@ class IteratedFeed(Feed):
                 )
 
     def _check_first(self, shard: int, content: Any) -> None:
-        if shard >= self._stride and fingerprint(content) == self._identity:
+        if shard >= self._stride and quick_fingerprint(content) == self._first_hash:
             raise ConfigError(
                 f"shards 0 and {shard} have the same first batch: Sharded's function must split the data "
                 "by its arguments (shard, shards), or seed its sampling by the shard"
@@ -546,7 +548,7 @@ class IteratedFeed(Feed):
                 "one are trained more often; to train each once in an epoch, begin the job with one "
                 "DataLoader over all the data, or with Sharded(wait=True) and a loop for dummy batches"
             )
-        if self._is_new and not self._can_seek():
+        if self._is_new and not self._can_seek:
             say(f"{self._name} cannot seek, so a restart reads its whole epoch so far again: {_GIVE_STATE}")
         if self._folder is None and config.replicas > 1:
             say("FTHSDP_CHECKPOINTS is not set: a restarted replica reads its shards from the start")
