@@ -6,13 +6,16 @@ the Triton kernels that it generates are skipped.
 
 import math
 import re
+import zlib
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
 from typing import Any
 
 import torch
+from filelock import FileLock, Timeout
 from torch import Tensor
 from torch.fx import GraphModule
 
@@ -32,6 +35,7 @@ from .triton_kernels import skip_kernel
 from .workloads import distinct_bytes, guessed_product_flops
 
 PART = "torch.compile"
+WAIT_S = 120.0  # for another process that compiles the same graph; a fault may have stopped it
 FLEX_SIZES = re.compile(r"^ +(ZQ|HQ|Q_LEN|KV_LEN|QK_HEAD_DIM)(?: ?: tl.constexpr)? = (\w+)$", re.MULTILINE)
 LOOP_SIZE = re.compile(r"([xyz]|r\d_)numel$")
 LOAD_OR_STORE = re.compile(r"tl\.(?:load|store|atomic_\w+)\(((?:in|out|in_out)_ptr\d+) \+")
@@ -49,6 +53,7 @@ SETTINGS = {
     "benchmark_fusion": False,
     "triton.cudagraphs": False,
     "triton.autotune_at_compile_time": False,
+    "bundle_triton_into_fx_graph_cache": False,
 }
 
 
@@ -64,7 +69,11 @@ def compile_graph(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Ca
         return graph.forward
     try:
         _patch_inductor(machine)
-        compiled = _with_prelude(machine, prelude, inputs) if prelude.results else _compile(graph, inputs)
+        with machine.recorder.unrecorded():  # only the rank that misses the cache runs the compiler's kernels
+            if prelude.results:
+                compiled = _with_prelude(machine, prelude, inputs)
+            else:
+                compiled = _compile(machine, graph, inputs)
     except torch._dynamo.exc.RestartAnalysis:
         raise
     except Exception as error:
@@ -75,16 +84,23 @@ def compile_graph(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Ca
     return _watching_indices(machine, graph, compiled)
 
 
-def _compile(graph: GraphModule, inputs: list[Any]) -> Callable[..., Any]:
+def _compile(machine: Machine, graph: GraphModule, inputs: list[Any]) -> Callable[..., Any]:
+    """Compile ``graph``. If another process has begun to, wait until torch finds its result in the cache."""
     compile_fx = import_module("torch._inductor.compile_fx").compile_fx
-    compiled: Callable[..., Any] = compile_fx(graph, inputs, config_patches=SETTINGS)
-    return compiled
+    compile_: Callable[[], Callable[..., Any]] = partial(compile_fx, graph, inputs, config_patches=SETTINGS)
+    if folder := machine.compile_folder:
+        begun = folder / f"graph-{zlib.crc32(graph.code.encode())}-of-gpu-{torch.cuda.current_device()}"
+        with suppress(Timeout), FileLock(f"{begun}.lock", timeout=WAIT_S):
+            if not begun.exists():  # the others do not take turns, since torch cannot cache every graph
+                begun.touch()
+                return compile_()
+    return compile_()
 
 
 def _with_prelude(machine: Machine, prelude: Prelude, inputs: list[Any]) -> Callable[..., Any]:
     compute = prelude.function()
     remainder, examples = prelude.remainder()
-    compiled = _compile(remainder, [*inputs, *examples])
+    compiled = _compile(machine, remainder, [*inputs, *examples])
 
     def run(*args: Any) -> Any:
         with machine.recorder.as_one_kernel("integers"):
@@ -187,6 +203,11 @@ def _patch_inductor(machine: Machine) -> None:
     # A failure of the backward graph must come early enough for the eager fallback.
     replace(import_module("torch._functorch.config"), force_non_lazy_backward_lowering=True)
     # The user's caches must neither answer for a mock, nor keep what was made for one.
-    replace(import_module("torch._functorch.config"), enable_autograd_cache=False)
-    replace(import_module("torch._inductor.config"), fx_graph_cache=False, compile_threads=1)
-    replace(import_module("torch._inductor.codecache"), triton_key=lambda: "mock")  # or it hashes all Triton
+    folder, graphs = machine.compile_folder, import_module("torch._inductor.codecache")
+    passes = import_module("torch._functorch._aot_autograd.autograd_cache")
+    replace(graphs.FxGraphCache, _get_tmp_dir=lambda: f"{folder}/compiled-graphs")
+    replace(passes.AOTAutogradCache, _get_tmp_dir=lambda: f"{folder}/compiled-passes")
+    replace(import_module("torch._functorch.config"), enable_autograd_cache=bool(folder))
+    replace(import_module("torch._inductor.config"), fx_graph_cache=bool(folder), compile_threads=1)
+    for module in (graphs, import_module("torch._inductor.runtime.triton_compat")):
+        replace(module, triton_key=lambda: "mock")  # or each process hashes all of Triton

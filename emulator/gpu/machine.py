@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from operator import or_
+from pathlib import Path
 from typing import Any, TypeAlias
 from weakref import WeakSet
 
@@ -133,6 +134,7 @@ class Machine:
     default_cause: why an allocation may be on GPU 0 at every rank: "unselected" until the program selects a
                  GPU, "load" in a ``torch.load`` without ``map_location``, and otherwise ""
     usual_peak_bytes: the highest ``step_peak_bytes`` that ``end_part`` has kept
+    compile_folder: in which the processes of one dry run share their compiled graphs
     world_rank:  this process's rank in the default process group
     in_flight:   the asynchronous collectives of each group
     fault:       if set, it is called before each kernel, to raise an error or to hang
@@ -178,6 +180,7 @@ class Machine:
         self.memory_errors: int | None = None
         self.growth = [Counter[tuple[str, str]]() for _ in range(count)]
         self.default_cause = "unselected"
+        self.compile_folder: Path | None = None
         self.world_rank = 0
         self.usual_peak_bytes = 0
         self.trend = Trend()

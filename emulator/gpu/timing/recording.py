@@ -117,6 +117,8 @@ class Recorder:
                 self._finish()
 
     def add_work(self, action: int, stream: int, work: Work) -> None:
+        if self._unrecorded_threads and threading.get_ident() in self._unrecorded_threads:
+            return  # or it would enter ``works``, by which ranks count as equal
         if self._fused is not None and not work.flops:
             self._fused.append((stream, work.bytes))
         elif self.active:

@@ -34,6 +34,7 @@ from .staged_state import StagedState
 from .state_copy import StateCopy
 from .threads import DeviceThreads
 
+AUDIT_HASH: Final = partial(hashlib.blake2b, digest_size=8)  # the checker compares it across releases
 STEP_END_S: Final = 1.0  # for which a copy waits for the end of a step that may be changing the state
 
 
@@ -345,7 +346,7 @@ class RankState:
 
     def hash_for_audit(self) -> None:
         """Copy each part of the state to the host, and set ``digest`` and ``part_digests``."""
-        digest = hashlib.blake2b(digest_size=8)
+        digest = AUDIT_HASH()
         parts = []
         for view in self.trainee.state():
             data = self.memory.fetch(view).data

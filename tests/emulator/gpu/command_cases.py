@@ -574,6 +574,24 @@ def case_a_folded_job_passes_the_barrier_of_a_new_group_and_compiles_checkpointe
     rehearse(f"--mock-gpu h100:4 --fold -- {root}/barrier.py", 0, *said)
 
 
+def case_two_hosts_compile_a_graph_once_and_get_the_same_kernels_and_memory():
+    Path(root, "shared.py").write_text(
+        "import os, torch, torch.distributed as dist\n"
+        "from torch._dynamo.utils import counters\n"
+        "from _fthsdp.emulator.gpu import installed\n"
+        "dist.init_process_group('gloo')\n"
+        "x = torch.empty(4096, 4096, device='cuda', requires_grad=True)\n"
+        "torch.compile(lambda x: (x @ x).sin().logsumexp(1).mean())(x).backward()\n"
+        "timed = len(installed().recorder.take('', 0).works)\n"
+        "used = torch.cuda.max_memory_allocated(), installed().skipped, installed().flops, timed\n"
+        "dist.all_gather_object(seen := [None] * 2, (counters['aot_autograd']['autograd_cache_hit'], used))\n"
+        "assert sorted(seen) == [(0, used), (1, used)], seen\n"
+    )
+    os.environ["TORCHINDUCTOR_CACHE_DIR"] = users = tempfile.mkdtemp(dir=root)
+    rehearse(f"--mock-gpu h100:1 --ranks 2 -- {root}/shared.py", 0, "Inductor planned")
+    assert not {"fxgraph", "aotautograd"} & {*os.listdir(users)}
+
+
 def case_the_folded_roots_of_scatters_and_of_objects_are_unfolded():
     Path(root, "roots.py").write_text(
         "import torch, torch.distributed as dist\n"
