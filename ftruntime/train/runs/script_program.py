@@ -8,7 +8,7 @@ import re
 import shlex
 import sys
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -60,7 +60,7 @@ UNSEEDED: Final = (
     'config={"same_data": False} accepts data that differs'
 )
 WORLD_SIZE: Final = ("get_world_size", "world_size", "num_processes")  # of torch, Fabric and Accelerate
-NUMBERS: Final = ("int", "float", "round", "str")  # these functions only return their argument
+NUMBERS: Final = ("int", "float", "round", "str", "min", "max", "sqrt")  # these only return a value
 OUTPUTS: Final = ("print", "debug", "info", "warning", "log", "add_scalar", "all_reduce")
 # These are no code of the script, also if they are installed as editable.
 FRAMEWORKS: Final = tuple(
@@ -365,8 +365,7 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
             kind = "size"
         elif kind == "size" and isinstance(parent, ast.BinOp | ast.AugAssign):
             kind = "result"
-        if isinstance(parent, ast.Assign | ast.AugAssign | ast.AnnAssign):
-            targets = parent.targets if isinstance(parent, ast.Assign) else [parent.target]
+        if targets := _receivers(node, parents, kind in harmless):
             return any(escapes_from(target, kind) for target in targets)
         if isinstance(parent, ast.Call) and node is not parent.func and _name_of(parent.func) not in NUMBERS:
             if _name_of(parent.func) == "init_device_mesh":
@@ -376,7 +375,7 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
         is_part = isinstance(parent, ast.expr | ast.keyword) and not isinstance(parent, ast.NamedExpr)
         return escapes(parent, kind) if is_part else kind not in harmless
 
-    def escapes_from(target: ast.expr, kind: str) -> bool:
+    def escapes_from(target: ast.AST, kind: str) -> bool:
         """Follow all that has the name of ``target``, in any scope. A library may read ``args.lr`` unseen."""
         name = _name_of(target)
         uses = [node for node in loads if name and _name_of(node) == name]
@@ -388,6 +387,34 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
 
     reads = (node for node in loads if isinstance(node, ast.expr) and _reads_world_size(node))
     return next((f"line {node.lineno} of {files[node]}" for node in reads if escapes(node, "size")), "")
+
+
+def _receivers(node: ast.AST, parents: Mapping[ast.AST, ast.AST], through_calls: bool) -> Sequence[ast.AST]:
+    """Return what ``node`` is assigned to, or else the function that returns it or the parameters for it."""
+    parent = parents[node]
+    match parents.get(parent) if isinstance(parent, ast.Tuple) else parent:
+        case ast.Assign([ast.Tuple(names)], ast.Tuple(parts)) if node in parts and len(names) == len(parts):
+            return [names[parts.index(node)]]
+        case ast.Assign(targets):
+            return [one for target in targets for one in getattr(target, "elts", [target])]
+        case ast.AugAssign(target) | ast.AnnAssign(target):
+            return [target]
+        case ast.Return() if through_calls:
+            while not isinstance(parent, ast.FunctionDef | ast.AsyncFunctionDef):
+                parent = parents[parent]
+            return [ast.Name(parent.name)]
+        case ast.Call(called, given) if through_calls and node in [*given, *getattr(parent, "keywords", ())]:
+            own = (one for one in parents if isinstance(one, ast.FunctionDef))
+            named = ((getattr(parents[f], "name", "") if f.name == "__init__" else f.name, f) for f in own)
+            takes = [
+                [a.arg for a in f.args.args if a.arg != "self"] for n, f in named if n == _name_of(called)
+            ]
+            if isinstance(node, ast.keyword):
+                return [ast.Name(node.arg)] if takes and node.arg else []
+            return [
+                ast.Name(name) for one in takes for name, arg in zip(one, given, strict=False) if arg is node
+            ]
+    return []
 
 
 def _name_of(node: ast.AST) -> str:

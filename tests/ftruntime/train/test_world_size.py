@@ -16,6 +16,8 @@ HARMLESS = [
     f"{MESH}\nfully_shard(model, mesh=mesh)",
     f"ranks = {W}\nshape = (2, ranks // 2) if two else (1, ranks)\nmesh = init_device_mesh('cuda', shape)",
     f"DataLoader(rows, 8 // {W})\nfthsdp.job_size()",
+    f"rank, ranks = dist.get_rank(), {W}\nprint(ranks)\ntorch.manual_seed(1 + rank)",
+    f"def shard(model, over):\n  fully_shard(model, mesh=over)\n{MESH}\nshard(model, mesh)\n2 * model.size()",
 ]
 SCALED = [
     f"DataLoader(rows, 8 // {W})",
@@ -31,6 +33,12 @@ SCALED = [
     f"lr = 0.1 * {W}",  # another file may take all names of this one
     f"{MESH}\ndp = mesh['dp']\nDataLoader(rows, 8 // dp.size())",
     f"tokens += 8 * {W}\nif tokens > most: job.stop()",
+    f"rank, ranks = dist.get_rank(), {W}\nDataLoader(rows, 8 // ranks)",
+    f"def setup():\n  return dist.get_rank(), {W}\nrank, ranks = setup()\nDataLoader(rows, 8 // ranks)",
+    f"SGD(params, 0.1 * math.sqrt({W}))",
+    f"def make(rows, parts):\n  return DataLoader(rows, 8 // parts)\nmake(rows, {W})",
+    f"class Data:\n  def __init__(self, parts):\n    self.batch = 8 // parts\nData(parts={W})",
+    f"def make():\n  {MESH}\n  return mesh\ndp = make()\nDataLoader(rows, 8 // dp.size())",
 ]
 HANDED_ON = [
     f"args.ranks = {W}\nprint(args.ranks)\ncreate_loader(args)",
