@@ -53,7 +53,9 @@ def no_shared_writes(dataset: Any, has_workers: bool) -> Iterator[None]:
     """Raise SharedWriteError if the block writes to what ``writes_to_copies`` cannot copy. No worker may run.
     The first epoch often writes the value that is there, so the writes are watched, and not only values."""
     dataset = dataset if has_workers else None
-    fixed = [(getattr(o, name), o) for o, name, can_copy in _shared_by(dataset) if not can_copy]
+    shared = [(getattr(o, name), o, can_copy) for o, name, can_copy in _shared_by(dataset)]
+    fixed = [(value, owner) for value, owner, can_copy in shared if not can_copy]
+    copied = {id(value) for value, _, can_copy in shared if can_copy}
     before = [_state_of(*one) for one in fixed]
     arrays = [one for one in _attributes_near(dataset) if _is_shared_array(one[2])]
     with ExitStack() as stack:
@@ -62,7 +64,12 @@ def no_shared_writes(dataset: Any, has_workers: bool) -> Iterator[None]:
             view.flags.writeable = False
             object.__setattr__(owner, name, view)
             stack.callback(_restore_array, owner, name, array, view)
-        for proxy in (one for one in _near(dataset) if issubclass(type(one), BaseProxy)):
+        for value in (
+            one for one in near_dataset(dataset) if _is_shared_value(one) and id(one) not in copied
+        ):
+            stack.callback(object.__setattr__, value, "__class__", kind := type(value))
+            value.__class__ = type(kind.__name__, (kind,), {"__setattr__": _refuse, "__setitem__": _refuse})
+        for proxy in (one for one in near_dataset(dataset) if issubclass(type(one), BaseProxy)):
             vars(proxy)["_callmethod"] = partial(_call_reading, proxy)
             stack.callback(vars(proxy).pop, "_callmethod")
         try:
@@ -73,6 +80,14 @@ def no_shared_writes(dataset: Any, has_workers: bool) -> Iterator[None]:
             raise
     if before != [_state_of(*one) for one in fixed]:
         raise SharedWriteError(_WRITES.format("shared memory that is too large to copy or has other views"))
+
+
+def _refuse(*_: object) -> None:
+    raise SharedWriteError(_WRITES.format("a shared value that is large, or is not one object's attribute"))
+
+
+def _is_shared_value(value: Any) -> bool:
+    return issubclass(type(value), VALUES) and hasattr(value, "_wrapper")
 
 
 def _state_of(value: Any, owner: Any) -> object:
@@ -107,8 +122,8 @@ def copy_of_value(shared: Any, content: Any) -> Any:
 def _shared_by(dataset: Any) -> Iterator[tuple[Any, str, bool]]:
     """Yield the owner and the attribute of each shared value near ``dataset`` or in its module, and whether
     a copy can take its place. Another view of the same memory would not follow the copy."""
-    near, held = _near(dataset), _attributes_near(dataset)
-    held = [one for one in held if issubclass(type(one[2]), VALUES) and hasattr(one[2], "_wrapper")]
+    near, held = near_dataset(dataset), _attributes_near(dataset)
+    held = [one for one in held if _is_shared_value(one[2])]
     held += [(t, "data", t) for t in near if is_plain(t) and t.is_shared() and not t.is_inference()]
     views = [_memory_of(value) for _, _, value in held] + [one for one in near if type(one) is np.ndarray]
     for (owner, name, _), own in zip(held, views, strict=False):
@@ -116,14 +131,14 @@ def _shared_by(dataset: Any) -> Iterator[tuple[Any, str, bool]]:
         yield owner, name, is_sole and own.nbytes <= _MOST_COPIED_BYTES
 
 
-def _near(dataset: Any) -> list[Any]:
+def near_dataset(dataset: Any) -> list[Any]:
     of_module = getattr(sys.modules.get(type(dataset).__module__), "__dict__", {})
     found = (*objects_near([dataset]), *of_module.values())
     return [*{id(one): one for one in found if not issubclass(type(one), type)}.values()]
 
 
 def _attributes_near(dataset: Any) -> list[tuple[Any, str, Any]]:
-    return [(one, *item) for one in _near(dataset) for item in [*(variables_of(one) or {}).items()]]
+    return [(one, *item) for one in near_dataset(dataset) for item in [*(variables_of(one) or {}).items()]]
 
 
 def _share_again(owner: Any, name: str, shared: Any, before: bytes) -> None:

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import psutil
 from torch.utils.data import DataLoader, get_worker_info
 
+from ._shared_memory import near_dataset
 from .content import objects_near
 
 _RANK_POLL_SECONDS = 0.2
@@ -81,11 +82,15 @@ def _start_worker(rank_pid: int, worker_init_fn: Callable[[int], None] | None, w
 
 def _is_log(file: OpenFile, rank_pid: int) -> bool:
     """Whether ``file`` stands at its end and has changed since the rank began, as a log whose writers need
-    one offset. A new file of rows may too, but then its dataset has a way to pickle open files."""
+    one offset. A new file of rows may too, but then it is binary, or its dataset can pickle open files."""
     began_s = psutil.Process(rank_pid).create_time() - 2  # Linux gives the time of its boot in whole seconds
-    if file.offset < file.status.st_size or file.status.st_mtime < began_s:
+    if file.offset < file.status.st_size or file.status.st_mtime < began_s or file.flags & os.O_APPEND:
         return False
-    near = objects_near([getattr(get_worker_info(), "dataset", None)])
+    dataset = getattr(get_worker_info(), "dataset", None)
+    binary = (one for one in near_dataset(dataset) if type(one) in (io.BufferedRandom, io.FileIO))
+    if any(not one.closed and one.readable() and one.fileno() == file.descriptor for one in binary):
+        return False
+    near = objects_near([dataset])
     pickled = (one for one in near if any("__getstate__" in vars(kind) for kind in type(one).__mro__[:-1]))
     held = objects_near([one for one in pickled if not issubclass(type(one), io.IOBase)])
     return not any(issubclass(type(one), io.IOBase) for one in held)

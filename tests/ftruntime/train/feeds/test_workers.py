@@ -8,9 +8,11 @@ import select
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import psutil
@@ -339,9 +341,7 @@ def uncopied(request):
         with multiprocessing.get_context("fork").Manager() as manager:
             yield manager.Value("i", 0)
     elif request.param == "large":
-        array = SPAWN.RawArray("i", 5 << 20)
-        array[0] = -1
-        yield array
+        yield SPAWN.RawArray("i", 5 << 20)
     elif request.param == "tensor":
         yield SHARED["tensor"]().numpy()
     else:
@@ -354,6 +354,22 @@ def test_an_epoch_that_writes_to_numpys_or_a_managers_shared_memory_is_refused(u
     loader.dataset.epoch = uncopied
     with pytest.raises(ConfigError, match="one worker would change the rows of another"):
         confirmed(loader)
+
+
+@pytest.mark.parametrize("place", ["two objects", "a dict", "the module"])
+def test_an_epoch_that_writes_to_a_raw_value_which_no_copy_can_replace_is_refused(place, monkeypatch):
+    loader, value = sharing("tensor", "dataset"), SPAWN.RawValue("i")
+    if place == "the module":
+        monkeypatch.setitem(globals(), "EPOCH", value)
+    elif place == "a dict":
+        loader.dataset.state = {"epoch": value}
+    else:
+        loader.dataset.epoch, loader.dataset.transform = value, SimpleNamespace(epoch=value)
+    loader.dataset.set_epoch = lambda epoch: setattr(value, "value", epoch)
+    with pytest.raises(ConfigError, match="one worker would change the rows of another"):
+        confirmed(loader)
+    loader.num_workers = 0
+    confirmed(loader)
 
 
 def test_an_epoch_may_read_shared_memory_and_write_to_a_private_array(uncopied):
@@ -404,6 +420,19 @@ def test_a_new_file_of_rows_that_stands_at_its_end_is_no_log(tmp_path):
     dataset.file.write(bytes(range(8)))
     with dataset.file, closing(FedJob(lambda: DataLoader(dataset, 2, num_workers=2), 1)) as job:
         assert job.run(2).values() == [*range(8)]
+
+
+class Spilled:
+    __len__, __getitem__ = Records.__len__, Records.__getitem__
+
+
+@pytest.mark.parametrize("mode", ["w+b", "a+b"])
+def test_a_new_binary_file_of_rows_is_no_log_although_its_dataset_cannot_be_pickled(mode):
+    dataset = Spilled()
+    with tempfile.TemporaryFile(mode, buffering=0) as dataset.file:
+        dataset.file.write(bytes(range(8)))
+        with closing(FedJob(lambda: DataLoader(dataset, 2, num_workers=2), 1)) as job:
+            assert job.run(2).values() == [*range(8)]
 
 
 def test_an_old_file_of_rows_that_stands_at_its_end_is_no_log(tmp_path):
