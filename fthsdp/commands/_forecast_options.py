@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from io import StringIO
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 import msgspec
@@ -26,8 +26,6 @@ from ftruntime.system.files import read_bounded, write_atomic
 
 if TYPE_CHECKING:
     from rich.console import Console
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 PAGE_MARK = b'<script type="application/json" id="figures">'
 # What these commands write, and how to tell it from something else of that name.
@@ -52,7 +50,7 @@ HELP = {
 }
 
 
-def run_options(out: str) -> Callable[[F], F]:
+def run_options[F: Callable[..., Any]](out: str) -> Callable[[F], F]:
     """Return a decorator that adds the fields of ``Request`` to a command. ``out`` is --out's default."""
     path, engines = click.Path(path_type=Path), click.Choice(ENGINES)
     every = (

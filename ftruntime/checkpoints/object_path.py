@@ -15,7 +15,7 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from ftruntime.protocol.errors import ConfigError
 
@@ -27,7 +27,6 @@ PART_BYTES: Final = 32 << 20  # of an upload; S3 allows 10,000 parts
 DELETE_KEYS: Final = 1000  # the most that S3 deletes with one request
 _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)(::|:/+)(.*)", re.DOTALL)  # a Path keeps one slash of two
 _clients: dict[tuple[str, int], Any] = {}  # by the URL of the bucket, and process id
-T = TypeVar("T")
 Write = Callable[[memoryview], object]
 
 
@@ -79,7 +78,7 @@ class ObjectPath:
     def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
         """Do nothing, because an object store has no folders to create."""
 
-    def _with_client(self, act: Callable[[Any], T], retries: bool = True) -> T:
+    def _with_client[T](self, act: Callable[[Any], T], retries: bool = True) -> T:
         """Run ``act`` on the file system, and turn any error into an OSError that names this address.
 
         A client keeps the credentials that it read when it was created. So a client that fails is dropped,
@@ -107,10 +106,10 @@ class ObjectPath:
                 raise (_Refusal if _is_lasting(error) else OSError)(f"{self}: {line}") from None
         return self._with_client(act, retries=False)
 
-    def _call(self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
+    def _call[T](self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
         return self._with_client(lambda client: request(lambda: act(client), size_bytes))
 
-    def _get(self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
+    def _get[T](self, act: Callable[[Any], T], size_bytes: int = 0) -> T:
         """Run ``act`` on the file system, for an object that may be missing.
 
         S3 answers "access denied" for a missing object unless the user may list the whole bucket. After that
@@ -194,7 +193,7 @@ class ObjectPath:
                 raise FileExistsError(self.url) from None
             raise
 
-    def upload(self, produce: Callable[[Write], T]) -> T:
+    def upload[T](self, produce: Callable[[Write], T]) -> T:
         """Upload this object in parts: call ``produce`` with a function that writes to it, and return the
         result of ``produce``. A retry calls ``produce`` again."""
 

@@ -4,13 +4,12 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from .deadline import within
 
 WAIT_S: Final = 2.0
 MOMENT_S: Final = 0.1  # in which a healthy disk writes a small file
-T = TypeVar("T")
 
 
 class DiskCalls:
@@ -25,14 +24,14 @@ class DiskCalls:
         self._newest_ended.set()
         self._idle_at_s = 0.0
 
-    def unless_stalled(self, act: Callable[[], T]) -> T:
+    def unless_stalled[T](self, act: Callable[[], T]) -> T:
         """Run ``act`` and return its result. If an earlier call is still stalled, raise TimeoutError without
         queueing ``act``, so that the caller may retry."""
         if not self._newest_ended.is_set():
             raise TimeoutError("the storage does not answer")
         return self.sooner_or_later(act)
 
-    def sooner_or_later(self, act: Callable[[], T]) -> T:
+    def sooner_or_later[T](self, act: Callable[[], T]) -> T:
         """Queue ``act`` and return its result. After a TimeoutError, it still runs once the disk answers."""
         return self._queue(act, WAIT_S if self._newest_ended.is_set() else 0.0)
 
@@ -44,7 +43,7 @@ class DiskCalls:
         with suppress(TimeoutError):
             self._queue(act, MOMENT_S)  # without any wait, a fast caller could queue thousands of threads
 
-    def _queue(self, act: Callable[[], T], wait_s: float) -> T:
+    def _queue[T](self, act: Callable[[], T], wait_s: float) -> T:
         if self._newest_ended.is_set():
             self._idle_at_s = time.monotonic()
         earlier_ended = self._newest_ended

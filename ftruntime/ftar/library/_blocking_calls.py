@@ -9,7 +9,7 @@ import queue
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError, wait
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from ftruntime.ftar.waiting import Pace
 from ftruntime.protocol.errors import ErrorClass, ErrorReport
@@ -19,8 +19,6 @@ from ftruntime.system.threads import RankThread
 POLL_S: Final = 0.02
 GRACE_S: Final = 0.1  # a call to a live peer returns sooner, and so keeps its connection
 CLOSE_S: Final = 1.0
-
-T = TypeVar("T")
 
 
 class Abandoned(Failure):
@@ -55,7 +53,7 @@ class BlockingCalls:
         self._inbox: queue.SimpleQueue[_Call | None] | None = None
         self._threads: list[RankThread] = []
 
-    def run(
+    def run[T](
         self,
         function: Callable[[], T],
         given_up: Callable[[], bool],
