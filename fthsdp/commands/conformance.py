@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from conformance.results import differences, load
-from ftruntime.system.command_line import OK, WRONG, UserError
+from ftruntime.system.command_line import OK, WRONG, as_user_errors
 
 REPORT = click.Path(path_type=Path)
 
@@ -40,10 +40,8 @@ def compare(one: Path, other: Path, as_json: bool) -> int:
     Example:
       fthsdp conformance compare old/report.json new/report.json
     """
-    try:
+    with as_user_errors(ValueError):
         found = list(differences(load(one), load(other)))
-    except ValueError as error:
-        raise UserError(str(error)) from None
     if as_json:
         click.echo(json.dumps([{"test": test, "one": a, "other": b} for test, a, b in found]))
     elif found:
@@ -64,10 +62,8 @@ def matrix(report: Path) -> None:
     Example:
       fthsdp conformance matrix report/report.json
     """
-    try:
+    with as_user_errors(ValueError):
         found = load(report)
-    except ValueError as error:
-        raise UserError(str(error)) from None
     names = [backend.name for backend in found.backends]
     rows: dict[str, dict[str, str]] = {}
     for check in found.checks:

@@ -24,7 +24,7 @@ from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch.ranks.parent_death import bound
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import is_whole_number
-from ftruntime.system.command_line import UserError
+from ftruntime.system.command_line import as_user_errors
 from ftruntime.wire import Endpoint, checked_token, local_address
 from ftruntime.wire.ends import family
 from ftruntime.wire.interface import resolve
@@ -83,13 +83,11 @@ def doctor(meeting: str | None, listen: bool, mib: int, out: Path, **options: An
 
     Exit status: 0 no check failed; 1 one did; 2 bad input.
     """
-    try:
+    with as_user_errors(ConfigError):
         require_torch("the doctor")
         endpoint, token = _meeting_point(meeting, listen, options["interface"])
         if options["checkpoints"]:
             location(options["checkpoints"])
-    except ConfigError as error:
-        raise UserError(str(error)) from None
     remote = meeting is not None
     request = Request(
         index=int(remote and not listen),

@@ -13,7 +13,7 @@ from emulator.virtual.config.settings import RunSettings
 from emulator.virtual.config.settings_file import make_settings
 from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
+from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError, as_user_errors, one_line
 
 
 class Option(NamedTuple):
@@ -144,13 +144,11 @@ def emulate(
     """
     options["corpus"] = tuple(str(Path(path).absolute()) for path in options["corpus"])  # for a replay
     given = {name: value for name, value in options.items() if value not in (None, ())}
-    try:
+    with as_user_errors(ConfigError, ScheduleError):
         settings = make_settings(given, config)
         if "mtbf_minutes" in given and settings.faults != "table":
             raise ConfigError(f"--mtbf-minutes {settings.mtbf_minutes:g} does nothing without --faults table")
         return run_and_report(settings, run_dir, as_json, quiet, serve)
-    except (ConfigError, ScheduleError) as error:
-        raise UserError(str(error)) from None
 
 
 def run_and_report(

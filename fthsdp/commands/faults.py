@@ -11,7 +11,7 @@ import msgspec
 from faultinject import KINDS, POINTS, JobShape, Patterns, Schedule, ScheduleError, draw, dump, dumps
 from faultinject.fuzz import formats
 from faultinject.shape import BUILDINGS
-from ftruntime.system.command_line import OK, UserError
+from ftruntime.system.command_line import UserError, as_user_errors
 from ftruntime.system.files import read_bounded
 from ftruntime.system.formats import refusal_of_json
 
@@ -42,7 +42,7 @@ def faults() -> None:
     help="Folder that fthsdp fuzz has written to.",
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
-def list_points(campaign: Path, as_json: bool) -> int:
+def list_points(campaign: Path, as_json: bool) -> None:
     """The fault points: name, where, what happens there, and how often the last campaign reached it.
 
     A fault of a schedule may name one as its onset: {"kind": "crash", "point": "vote.yes", "rank": [3, 17]}.
@@ -57,18 +57,17 @@ def list_points(campaign: Path, as_json: bool) -> int:
         times = [None if reached is None else reached.get(name, 0) for name in POINTS]
         rows = [{**p._asdict(), "reached": n} for p, n in zip(POINTS.values(), times, strict=True)]
         click.echo(json.dumps({"campaign": str(campaign), "known": reached is not None, "points": rows}))
-        return OK
+        return
     for name, point in POINTS.items():
         count = "" if reached is None else f"{reached.get(name, 0):>12,}"
         click.echo(f"{name:<20}{point.where:<8}{count}  {point.what}")
     if reached is None:
         click.echo(NEVER_RUN.format(campaign), err=True)
-    return OK
 
 
 @faults.command("kinds")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
-def list_kinds(as_json: bool) -> int:
+def list_kinds(as_json: bool) -> None:
     """Every kind of fault, and what it does."""
     said = {name: " ".join(inspect.getdoc(kind).split()) for name, kind in KINDS.items()}  # type: ignore[union-attr]
     if as_json:
@@ -77,11 +76,10 @@ def list_kinds(as_json: bool) -> int:
         for name, text in said.items():
             first_sentence = text.split(". ")[0].rstrip(".").replace("``", "")
             click.echo(f"{name:<24}{first_sentence}")
-    return OK
 
 
 @faults.command("schema")
-def print_schema() -> int:
+def print_schema() -> None:
     """The JSON Schema of schedules, for an editor that completes and checks them while one writes.
 
     \b
@@ -89,7 +87,6 @@ def print_schema() -> int:
       fthsdp faults schema > schedule.schema.json
     """
     click.echo(msgspec.json.format(msgspec.json.encode(msgspec.json.schema(Schedule)), indent=1).decode())
-    return OK
 
 
 def _reached(campaign: Path) -> dict[str, int] | None:
@@ -129,7 +126,7 @@ def _reached(campaign: Path) -> dict[str, int] | None:
     callback=to_write,
     help="File to write.  [default: standard output]",
 )
-def draw_schedule(hours: float, seed: int, mtbf_minutes: float | None, out: Path | None, **more: Any) -> int:
+def draw_schedule(hours: float, seed: int, mtbf_minutes: float | None, out: Path | None, **more: Any) -> None:
     """Generate a random schedule of faults: the published causes, at exponential or Weibull times.
 
     Give the file to "fthsdp emulate --faults", with the same shape of job. With --per-component,
@@ -141,7 +138,7 @@ def draw_schedule(hours: float, seed: int, mtbf_minutes: float | None, out: Path
       fthsdp faults draw --mtbf-minutes 30 --weibull-shape 0.6 --bursts 0.05 --offenders 3 --out rough.json
       fthsdp faults draw --ranks-per-replica 8192 --per-component --hours 6 --out large.json
     """
-    try:
+    with as_user_errors(ScheduleError):
         shape = JobShape(**{name: more.pop(name) for name in ("replicas", "ranks_per_replica", "buildings")})
         mtbf = None if mtbf_minutes is None else 60.0 * mtbf_minutes
         how = Patterns(**more)
@@ -151,6 +148,3 @@ def draw_schedule(hours: float, seed: int, mtbf_minutes: float | None, out: Path
         else:
             dump(drawn, out)
             click.echo(f"{len(drawn.faults):,} faults in {hours:g} hours: {out}", err=True)
-    except ScheduleError as error:
-        raise UserError(str(error)) from None
-    return OK

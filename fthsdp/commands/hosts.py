@@ -12,7 +12,7 @@ from ftruntime.compat.torch_version import require_torch
 from ftruntime.launch import command as real
 from ftruntime.launch.job import Options
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.system.command_line import Amount, UserError
+from ftruntime.system.command_line import Amount, UserError, as_user_errors
 from ftruntime.system.native import BuildError
 
 from ..cli import to_write
@@ -64,11 +64,9 @@ def _extended(command: click.Command, run_dry: Callable[..., int], *options: cli
 
     def run(mock_gpu: str | None, **given: Any) -> Any:
         if mock_gpu:
-            try:
+            with as_user_errors(ConfigError, BuildError, OSError):
                 require_torch("--mock-gpu")
                 return run_dry(mock_gpu, **given)
-            except (ConfigError, BuildError, OSError) as error:
-                raise UserError(str(error)) from None
         for option in options:
             if given.pop(option.name or "", None):
                 raise UserError(f"{option.opts[0]} is for a dry run: give --mock-gpu too")
@@ -90,10 +88,8 @@ def _launch_dry_run(gpus: str, slowdown: float | None, json_file: Path | None, *
     from faultinject import ScheduleError
 
     choices = Choices(*map(given.pop, Choices._fields))
-    try:
+    with as_user_errors(ScheduleError):
         launch = LaunchOnHosts(Options(**given), gpus, slowdown, choices)
-    except ScheduleError as error:
-        raise UserError(str(error)) from None
     click.echo(f"dry run: the job has its own store and checkpoints, in {launch.dry_run.folder}", err=True)
     announce(launch.dry_run)
     timing = Timing(costs_of(model_name(gpus)), parse_gpus(gpus)[0].peak_flops, None, None)

@@ -19,7 +19,7 @@ from faultinject.checker import CorruptLog, LogReader
 from faultinject.checker.readable import describe
 from ftruntime.log.eventlog import EventLog
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, UserError, one_line
+from ftruntime.system.command_line import INTERRUPTED, OK, WRONG, as_user_errors, one_line
 
 Sums = dict[str, tuple[int, str]]  # replica or "job" -> entries, and the sum of their hashes in hex
 
@@ -69,10 +69,8 @@ def replay(run_dir: Path, as_json: bool, quiet: bool) -> int:
       fthsdp replay runs/20260101-120000-seed0
       fthsdp replay --json runs/mine
     """
-    try:
+    with as_user_errors(ConfigError, ScheduleError):
         found = _again(RunDir.open(run_dir), quiet)
-    except (ConfigError, ScheduleError) as error:
-        raise UserError(str(error)) from None
     if found is None:
         click.echo("interrupted: nothing was compared", err=True)
         return INTERRUPTED

@@ -20,7 +20,7 @@ from emulator.virtual.config.settings_file import make_settings
 from emulator.virtual.workers.crew import work
 from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.system.command_line import BAD_INPUT, INTERRUPTED, OK, UserError, one_line
+from ftruntime.system.command_line import BAD_INPUT, INTERRUPTED, OK, as_user_errors, one_line
 
 from .emulate import RUN_DIR_HELP, run_and_report
 
@@ -46,15 +46,13 @@ def worker(config: Path, run_dir: Path | None, as_json: bool, quiet: bool) -> in
       torchrun --nnodes 2 --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint HOST:29500 \\
           -m emulator.worker job.toml --run-dir runs/two
     """
-    try:
+    with as_user_errors(ConfigError, ScheduleError):
         settings, meeting = _settings(config)
         if meeting.rank == 0:
             return run_and_report(settings, run_dir, as_json, quiet, meeting=meeting)
         with tempfile.TemporaryDirectory(prefix="fthsdp-worker-") as scratch:
             work(settings, None, meeting, Path(scratch) / f"events.{meeting.rank}.log", elsewhere=True)
         return OK
-    except (ConfigError, ScheduleError) as error:
-        raise UserError(str(error)) from None
 
 
 def _settings(config: Path) -> tuple[RunSettings, Meeting]:

@@ -1,6 +1,8 @@
 """What all commands share: their exit statuses, and the error for bad input."""
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import click
@@ -17,6 +19,15 @@ class UserError(click.ClickException):
     def __init__(self, message: str) -> None:
         super().__init__(message)
         self.ctx = click.get_current_context(silent=True)
+
+
+@contextmanager
+def as_user_errors(*kinds: type[Exception]) -> Iterator[None]:
+    """Raise errors of these ``kinds`` as UserError, with the same message."""
+    try:
+        yield
+    except kinds as error:
+        raise UserError(str(error)) from None
 
 
 class Amount(click.FloatRange):
