@@ -44,6 +44,7 @@ from ftruntime.protocol.head import MILESTONE, Fork
 from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.timeline import is_cut_off
+from ftruntime.system.files import flush
 from ftruntime.system.formats import refusal, refusal_of_json
 from ftruntime.system.threads import thread_pool
 
@@ -205,15 +206,6 @@ def _reserves(path: Path) -> bool:
             return True
         time.sleep(0.05)
     return False
-
-
-def flush(folder: Path) -> None:
-    """Sync the directory ``folder``, so that files created or renamed in it survive a power loss."""
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def write_stream[T](path: Path, produce: Callable[[Write], T]) -> T:

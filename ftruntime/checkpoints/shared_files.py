@@ -11,7 +11,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from .catalogue import PART, checksum, flush
+from ftruntime.system.files import flush
+
+from .catalogue import PART, checksum
 from .object_path import as_object
 
 TRUSTED_S: Final = 3600.0

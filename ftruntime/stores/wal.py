@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from ftruntime.system.files import flush
 from ftruntime.system.formats import refusal
 
 FORMAT: Final = 1
@@ -53,7 +54,7 @@ class WriteAheadLog:
         os.ftruncate(self._file, end)
         os.lseek(self._file, end, os.SEEK_SET)
         os.fsync(self._file)
-        _sync_folder(self.path.parent)
+        flush(self.path.parent)
         self.size = end
 
     def append(self, body: bytes) -> None:
@@ -71,7 +72,7 @@ class WriteAheadLog:
             write_all(file, content)
             os.fsync(file)
             os.replace(fresh, self.path)
-            _sync_folder(self.path.parent)
+            flush(self.path.parent)
         except OSError:
             os.close(file)
             raise
@@ -164,11 +165,3 @@ def write_all(file: int, content: bytes) -> None:
     view = memoryview(content)
     while view:
         view = view[os.write(file, view) :]
-
-
-def _sync_folder(folder: Path) -> None:
-    file = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(file)
-    finally:
-        os.close(file)

@@ -84,3 +84,12 @@ def remove_result(path: Path | None) -> None:
             targets.append(targets[-1].parent / targets[-1].readlink())
         if {"/dev", "/dev/fd", "/proc/self/fd"}.isdisjoint(os.path.abspath(one.parent) for one in targets):
             path.unlink()
+
+
+def flush(folder: Path) -> None:
+    """Sync the directory ``folder``, so that files created or renamed in it survive a power loss."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
