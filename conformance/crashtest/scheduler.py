@@ -30,17 +30,8 @@ from ftruntime.launch.ranks.fork_server import Fork
 from ftruntime.plain_script.names import resume_arguments
 from ftruntime.protocol.redaction import masked
 
-from . import services, submission
+from . import checkpoints, services, submission
 from ._haste import hastened
-from .checkpoints import (
-    Damage,
-    Save,
-    Unmounted,
-    next_folder,
-    recorded_checkpoints,
-    saves,
-    step_of,
-)
 from .job import CrashTestJob, program_of, with_launch_options, words
 from .log import TestFault, read_records
 from .operator import Operator
@@ -113,7 +104,7 @@ class Scheduler:
         self._job_folder = folder / "job"
         self._more_options: list[str] = []
         self._waiting = dict(enumerate(self._run.faults))
-        self._damage: Damage | Unmounted | None = None
+        self._damage: checkpoints.Damage | checkpoints.Unmounted | None = None
         self._parent_job: Path | None = None
         self._operator = Operator(
             folder, self._work, partial(self._start, variables={}), self._acted, job.renew_keys
@@ -128,7 +119,9 @@ class Scheduler:
         struck_file(run.folder, 0).parent.mkdir()
         with contextlib.closing(self._operator):
             self._submit_until_done()
-        run.last_checkpoint = max(map(step_of, recorded_checkpoints(self._job_folder)), default=0)
+        run.last_checkpoint = max(
+            map(checkpoints.step_of, checkpoints.recorded_checkpoints(self._job_folder)), default=0
+        )
         # The answer to a stop may be lost with the job. It has acted if there was more to train afterwards.
         last = max((each.submission for each in run.records if isinstance(each, Update)), default=0)
         for stopped in (each for each in run.submissions[:last] if each.stopped):
@@ -290,8 +283,8 @@ class Scheduler:
     def _newest_checkpoint(self) -> tuple[Path, int] | None:
         """Return a file of the newest complete checkpoint, and its number of updates."""
         run = self._run
-        if recorded := recorded_checkpoints(self._job_folder):
-            return recorded[-1] / "file", step_of(recorded[-1])
+        if recorded := checkpoints.recorded_checkpoints(self._job_folder):
+            return recorded[-1] / "file", checkpoints.step_of(recorded[-1])
         left_well = bool(run.submissions) and run.submissions[-1].status == 0
         present = [save for save in self._saves() if save.files(run.folder)]
         complete = [save for save in present if save.finished_at or left_well]
@@ -322,42 +315,43 @@ class Scheduler:
         for marker in struck_file(self._run.folder, 0).parent.iterdir():
             os.utime(marker, (0, 0))
         self._repair()
-        recorded = recorded_checkpoints(self._job_folder)
+        recorded = checkpoints.recorded_checkpoints(self._job_folder)
         for fault in last.struck:
             change = getattr(fault, "folder", "same")
             if change == "url" and self._launched:
                 self._operator.give_url_as_folder()
             elif change == "unmounted" and recorded:
-                self._damage = Unmounted(self._job_folder / "checkpoints")
+                self._damage = checkpoints.Unmounted(self._job_folder / "checkpoints")
                 following.damaged = True
             elif change != "same" and recorded:
                 old = self._job_folder
                 self._job_folder = old.with_name(f"job-{len(self._run.submissions)}")
-                self._more_options = next_folder(old, self._job_folder, change)
+                self._more_options = checkpoints.next_folder(old, self._job_folder, change)
                 self._parent_job = old
                 following.stopped &= change == "moved"  # a new store has no orders
-                following.doubtful = step_of(recorded[-1]) + 1  # a newer one may still lack its marker
+                # A newer one may still lack its marker.
+                following.doubtful = checkpoints.step_of(recorded[-1]) + 1
             elif isinstance(fault, v.CheckpointDamaged) and (file := self._newest_file(fault.position)):
-                self._damage = Damage(file, fault)
+                self._damage = checkpoints.Damage(file, fault)
                 self._acted(fault)
                 following.damaged = True
-                following.doubtful = step_of(file.parent) if self._launched else 0
+                following.doubtful = checkpoints.step_of(file.parent) if self._launched else 0
         return following
 
     def _delete_parent_job(self) -> None:
         """Delete the job from whose checkpoint this job started, once this job has its own checkpoint."""
-        if self._parent_job is not None and recorded_checkpoints(self._job_folder):
+        if self._parent_job is not None and checkpoints.recorded_checkpoints(self._job_folder):
             shutil.rmtree(self._parent_job, ignore_errors=True)
             self._parent_job = None
 
     def _newest_file(self, position: int) -> Path | None:
         if self._launched:
-            newest = recorded_checkpoints(self._job_folder)[-1:]
+            newest = checkpoints.recorded_checkpoints(self._job_folder)[-1:]
             return next((file for folder in newest for file in folder.glob(f"__{position}_*")), None)
         return next((file for save in reversed(self._saves()) for file in save.files(self._run.folder)), None)
 
-    def _saves(self) -> list[Save]:
-        return saves(self._run.records, self._saves_optimizer)
+    def _saves(self) -> list[checkpoints.Save]:
+        return checkpoints.saves(self._run.records, self._saves_optimizer)
 
     def _repair_if_noticed(self, running_s: float) -> None:
         """Restore a damaged checkpoint after a while, since a Trainer waits for one that it cannot read."""

@@ -19,17 +19,9 @@ from faultinject.model import RACKS_OF_BURSTS
 from faultinject.spares import Interruption
 from faultinject.vocabulary import Crash, GpuBroken, Hang, LauncherDelay, Slow
 
+from . import emulated
 from ._skips import recovery_seconds, restart_seconds
 from .availability import UNLIKELY, independent_outages, mean_outages, outages_in_plan
-from .emulated import (
-    away_seconds,
-    fatal_share,
-    hang_share,
-    lost_host_share,
-    mtbf_seconds,
-    settings_of,
-    whole_faults_of,
-)
 from .job import PlannedJob, Run, changed
 from .sizes import fetch_seconds
 from .survey import survey
@@ -106,8 +98,8 @@ def struck_jobs(job: PlannedJob) -> Iterator[StruckJob]:
 
 def kinds_drawn(job: PlannedJob, seed: int) -> list[str]:
     """Return the names of the kinds that strike in a seed's hours, early enough to show their cost."""
-    end_s = 3600 * job.run.hours - away_seconds(job)
-    early = takewhile(lambda faults: (faults[0].at or 0.0) < end_s, whole_faults_of(job, seed))
+    end_s = 3600 * job.run.hours - emulated.away_seconds(job)
+    early = takewhile(lambda faults: (faults[0].at or 0.0) < end_s, emulated.whole_faults_of(job, seed))
     return sorted({name_of(faults) for faults in early if faults[-1].cause})
 
 
@@ -123,7 +115,7 @@ def name_of(faults: Interruption) -> str:
 
 
 def planned_failures(job: PlannedJob) -> float:
-    return 86_400 * job.plan.days / mtbf_seconds(job)
+    return 86_400 * job.plan.days / emulated.mtbf_seconds(job)
 
 
 def expected_outages(job: PlannedJob) -> float:
@@ -136,14 +128,14 @@ def expected_outages(job: PlannedJob) -> float:
 def rollbacks_in_plan(job: PlannedJob) -> float:
     """Return ``expected_outages`` however unlikely they are, with those of the days that a log lacks."""
     unlogged = max(0.0, 1 - survey(job).seconds / 86_400 / job.plan.days) if job.recorded else 0.0
-    by_chance = unlogged * independent_outages(job, away_seconds(job))
+    by_chance = unlogged * independent_outages(job, emulated.away_seconds(job))
     return max(mean_outages(job), _undrawn_outages(job), by_chance)
 
 
 def _undrawn_outages(job: PlannedJob) -> float:
     if job.recorded:
         return 0.0
-    found = overlaps(job, job.layout.replicas, away_seconds(job))
+    found = overlaps(job, job.layout.replicas, emulated.away_seconds(job))
     if job.shape.buildings_used == 1 < job.layout.replicas:
         found += planned_failures(job) * job.failures.bursts * (1 - RACKS_OF_BURSTS)
     return found
@@ -155,9 +147,8 @@ def unlogged_overlaps(job: PlannedJob, replicas: int) -> float:
     found = survey(job) if job.recorded else None
     if found is None or any(burst.replicas >= replicas for burst in found.worst) or replicas == 1:
         return 0.0
-    count = overlaps(job, replicas, away_seconds(job), fatal_share(job)) * (
-        1 - found.seconds / 86_400 / job.plan.days
-    )
+    fatal = overlaps(job, replicas, emulated.away_seconds(job), emulated.fatal_share(job))
+    count = fatal * (1 - found.seconds / 86_400 / job.plan.days)
     return count if count > UNLIKELY else 0.0
 
 
@@ -165,7 +156,7 @@ def overlaps(job: PlannedJob, replicas: int, within_s: float, fatal: float = 1.0
     """Return how often ``replicas`` different replicas fail ``within_s`` in the planned days, if the share
     ``fatal`` of all failures takes a replica down. It is the first term of a series, for rare overlaps."""
     total, others, shape = job.layout.replicas, replicas - 1, _weibull_shape(job)
-    scale_s = mtbf_seconds(job) / math.gamma(1 + 1 / shape)
+    scale_s = emulated.mtbf_seconds(job) / math.gamma(1 + 1 / shape)
     odds = fatal * math.gamma(1 + shape) * math.pow(within_s / scale_s, shape) / total  # that one is down
     if not odds:
         return 0.0
@@ -199,15 +190,15 @@ def _single_failures(job: PlannedJob) -> Iterator[tuple[float, Interruption]]:
 def _coincidences(job: PlannedJob, kinds: list[FailureKind]) -> Iterator[FailureKind]:
     """Yield the likely ones of these: two stalls in a row, the loss of the quorum, and that of all."""
     total = job.layout.replicas
-    wait_s = 2 * settings_of(job, 0).job_config().timeouts.chunk
-    silent = (1 - job.failures.bursts) * (hang_share(job) + lost_host_share(job))
+    wait_s = 2 * emulated.settings_of(job, 0).job_config().timeouts.chunk
+    silent = (1 - job.failures.bursts) * (emulated.hang_share(job) + emulated.lost_host_share(job))
     if total - job.min_replicas >= 2 and (expected := overlaps(job, 2, wait_s, silent)) > UNLIKELY:
         hangs = tuple(
             (Hang(rank=(n, 0), variant=LONGEST_HANG, at=n * LATE * wait_s, cause="hang"),) for n in range(2)
         )
         yield FailureKind("two hangs in a row", 0.0, expected, hangs)
     fatal = sum(kind.share for kind in kinds if isinstance(kind.failures[0][-1], Crash | Hang))
-    down_s = away_seconds(job) + fetch_seconds(job) + JOIN_STEPS * job.model.step_seconds
+    down_s = emulated.away_seconds(job) + fetch_seconds(job) + JOIN_STEPS * job.model.step_seconds
     for count in sorted({total - job.min_replicas + 1, total} - {1}):
         if (expected := overlaps(job, count, down_s, fatal)) > UNLIKELY:
             # The closer the failures, the longer the stall. Closer ones than these are unlikely.

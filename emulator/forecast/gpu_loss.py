@@ -18,17 +18,8 @@ import msgspec
 from emulator.virtual.config.settings import RunSettings
 from emulator.virtual.devices.hardware import NetworkConfig
 from emulator.virtual.job.gpu_pool import WHOLE, GpuPool
+from faultinject import vocabulary as v
 from faultinject.spares import Interruption, broken_gpus
-from faultinject.vocabulary import (
-    AnyFault,
-    Crash,
-    GpuBroken,
-    Hang,
-    LauncherDelay,
-    LinkFlap,
-    NanGradient,
-    Pause,
-)
 from ftruntime.protocol.batch import microbatch_counts
 
 from .availability import spares_needed
@@ -187,21 +178,21 @@ class Model:
         return sum(counts.values()) / max(count * costs[n] for n, count in counts.items()) / config.replicas
 
     def _fail(self, faults: Interruption, now: float) -> None:
-        delay_s = sum(fault.seconds for fault in faults if isinstance(fault, LauncherDelay))
+        delay_s = sum(fault.seconds for fault in faults if isinstance(fault, v.LauncherDelay))
         for fault in faults:
-            if isinstance(fault, GpuBroken):
+            if isinstance(fault, v.GpuBroken):
                 self._pool.fail(*broken_gpus(fault, self._shape), now + fault.duration, now)
                 heapq.heappush(self._events, (now + fault.duration, -1))
             if self._ends_a_life(fault):
                 for replica in sorted(fault.target().replicas(self._shape)):
                     self._restart(replica, now, delay_s)
 
-    def _ends_a_life(self, fault: AnyFault) -> bool:
-        if isinstance(fault, LinkFlap):
+    def _ends_a_life(self, fault: v.AnyFault) -> bool:
+        if isinstance(fault, v.LinkFlap):
             return fault.duration > NetworkConfig().reset_after_s
-        if isinstance(fault, Pause):
+        if isinstance(fault, v.Pause):
             return fault.duration > self._config.timeouts.lease
-        return isinstance(fault, Crash | GpuBroken | Hang | NanGradient)
+        return isinstance(fault, v.Crash | v.GpuBroken | v.Hang | v.NanGradient)
 
     def _review(self, now: float) -> None:
         for replica in list(self._waiting):

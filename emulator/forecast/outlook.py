@@ -7,18 +7,9 @@ from typing import Final
 
 import msgspec
 
+from . import availability
 from ._failure_kinds import rollbacks_in_plan
 from .assumptions import Assumption, assumptions
-from .availability import (
-    COMMIT,
-    EVALUATION,
-    MAINTENANCE,
-    NO_SPARE,
-    PLANNED,
-    ROLLBACKS,
-    SEEKING,
-    steps_per_rollback,
-)
 from .data_and_pauses import behind_share, seek_at
 from .emulated import mtbf_seconds
 from .job import PlannedJob
@@ -74,7 +65,7 @@ def outlook(job: PlannedJob, goodput: float, lost: Mapping[str, float], days: fl
     rollbacks = rollbacks_in_plan(job)
     return Outlook(
         rollbacks=rollbacks,
-        rollback_steps=steps_per_rollback(job),
+        rollback_steps=availability.steps_per_rollback(job),
         loss_chance=-math.expm1(-rollbacks),
         behind_share=behind_share(job),
         late_failure=_late_failure(job, lost),
@@ -84,13 +75,13 @@ def outlook(job: PlannedJob, goodput: float, lost: Mapping[str, float], days: fl
 
 def failures_share(lost: Mapping[str, float]) -> float:
     """Return the share of the time that failures cost."""
-    return sum(share for name, share in lost.items() if name not in PLANNED)
+    return sum(share for name, share in lost.items() if name not in availability.PLANNED)
 
 
 def _late_failure(job: PlannedJob, lost: Mapping[str, float]) -> LateFailure:
     day = min(LATE_DAY, job.plan.days)
     seek = seek_at(job, job.planned_steps * day / job.plan.days)
-    usual_s = (failures_share(lost) - lost.get(SEEKING, 0.0)) * mtbf_seconds(job)
+    usual_s = (failures_share(lost) - lost.get(availability.SEEKING, 0.0)) * mtbf_seconds(job)
     return LateFailure(day, usual_s + seek.lost_seconds, round(seek.steps), seek.seconds, seek.stalls)
 
 
@@ -101,12 +92,12 @@ def _movers(job: PlannedJob, goodput: float, lost: Mapping[str, float], days: fl
     for name, worse, share in (
         ("time between failures", "half as long", failures_share(lost)),
         ("restart time", "twice as long", restarts),
-        ("commit of a step", "twice as long", lost[COMMIT]),
-        ("seek past a step", "twice as long", lost.get(SEEKING, 0.0)),
-        ("evaluation", "twice as long", lost.get(EVALUATION, 0.0)),
-        ("checkpoints", "half as often", lost.get(ROLLBACKS, 0.0)),
-        ("repair time", "twice as long", lost.get(NO_SPARE, 0.0) + lost.get(SHRUNK, 0.0)),
-        ("maintenance", "twice as much", lost.get(MAINTENANCE, 0.0)),
+        ("commit of a step", "twice as long", lost[availability.COMMIT]),
+        ("seek past a step", "twice as long", lost.get(availability.SEEKING, 0.0)),
+        ("evaluation", "twice as long", lost.get(availability.EVALUATION, 0.0)),
+        ("checkpoints", "half as often", lost.get(availability.ROLLBACKS, 0.0)),
+        ("repair time", "twice as long", lost.get(availability.NO_SPARE, 0.0) + lost.get(SHRUNK, 0.0)),
+        ("maintenance", "twice as much", lost.get(availability.MAINTENANCE, 0.0)),
     ):
         if share:
             yield Mover(named[name], worse, days * (1 + share), goodput / (1 + share))

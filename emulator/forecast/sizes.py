@@ -10,18 +10,10 @@ from typing import NamedTuple
 from emulator.gpu.timing.ring import bucket_seconds
 from emulator.virtual.cluster.network import Topology
 from emulator.virtual.devices.hardware import ComputeConfig, NetworkConfig
+from ftruntime import rank_memory
 from ftruntime.protocol.config import CatchUp, Ftar
 from ftruntime.protocol.ids import MemberId
 from ftruntime.protocol.proximity import ring_order
-from ftruntime.rank_memory import (
-    GRADIENT_VALUE_BYTES,
-    default_held_bytes,
-    most_chunk_bytes,
-    most_state_copies,
-    slot_bytes,
-    step_bytes,
-    wire_bytes,
-)
 
 from .job import GIB, PlannedJob, changed
 
@@ -66,12 +58,12 @@ def _parts(job: PlannedJob) -> tuple[float, float]:
 def sizes(job: PlannedJob) -> Sizes:
     """Return the memory needs of a replica's fullest GPU."""
     state_parts, gradient_parts = _parts(job)
-    gradients = math.ceil(job.model.parameters / gradient_parts * GRADIENT_VALUE_BYTES)
+    gradients = math.ceil(job.model.parameters / gradient_parts * rank_memory.GRADIENT_VALUE_BYTES)
     return Sizes(
         state=math.ceil(job.model.parameters / state_parts * state_bytes_per_parameter(job)),
         gradients=gradients,
         activations=int(job.model.activations_gib * GIB),
-        slots=slot_bytes(job.runtime.slots, chunk_bytes(job, gradients)),
+        slots=rank_memory.slot_bytes(job.runtime.slots, chunk_bytes(job, gradients)),
     )
 
 
@@ -80,7 +72,7 @@ def chunk_bytes(job: PlannedJob, gradient_bytes: int) -> int:
     largest = job.runtime.chunk_mib << 20
     if "runtime.chunk_mib" in job.sources:
         return largest
-    return min(largest, most_chunk_bytes(gradient_bytes, job.runtime.slots))
+    return min(largest, rank_memory.most_chunk_bytes(gradient_bytes, job.runtime.slots))
 
 
 def gpu_bytes(job: PlannedJob) -> int:
@@ -90,7 +82,7 @@ def gpu_bytes(job: PlannedJob) -> int:
         step = s.slots + s.activations + 2 * s.gradients
     else:
         has_sums = job.layout.replicas > 1  # or else its gradients are their own sums
-        step = (s.slots if has_sums else 0) + step_bytes(s.gradients, s.activations, has_sums)
+        step = (s.slots if has_sums else 0) + rank_memory.step_bytes(s.gradients, s.activations, has_sums)
     return s.state + step + (job.seen.gpu_bytes or 0)
 
 
@@ -99,7 +91,7 @@ def host_bytes(job: PlannedJob) -> int:
     holds the state that it fetches, and the reduced gradients of the steps that others train meanwhile."""
     s = sizes(job)
     retained = s.gradients if job.runtime.gradient_retention == "host" else 0
-    donor = most_state_copies(job.layout.replicas) * s.state + retained
+    donor = rank_memory.most_state_copies(job.layout.replicas) * s.state + retained
     behind = min(held_steps(job), most_held_steps(job) + 1) if job.layout.replicas > 1 else 0
     catcher = s.state + behind * s.gradients
     ranks = min(job.cluster.gpus_per_host, job.cluster.gpus)
@@ -150,7 +142,7 @@ def with_best_storage(job: PlannedJob) -> PlannedJob:
 
 def traffic_bytes(job: PlannedJob) -> int:
     """Return the size of one GPU's gradients on the network between replicas."""
-    return wire_bytes(sizes(job).gradients, job.runtime.wire_dtype)
+    return rank_memory.wire_bytes(sizes(job).gradients, job.runtime.wire_dtype)
 
 
 def fetch_seconds(job: PlannedJob) -> float:
@@ -180,7 +172,7 @@ def most_held_steps(job: PlannedJob) -> int:
     s = sizes(job)
     share = int(job.cluster.host_memory_gib * GIB) // ranks_on_host(job)
     given = math.ceil((job.runtime.held_gib or 0) * GIB)
-    held_bytes = given or default_held_bytes(share, s.state, s.gradients)
+    held_bytes = given or rank_memory.default_held_bytes(share, s.state, s.gradients)
     return max(0, CatchUp(window=job.runtime.window, held_bytes=held_bytes).held_steps(s.gradients))
 
 

@@ -19,18 +19,7 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import MILESTONE
 from ftruntime.protocol.ids import Step
 
-from .catalogue import (
-    NUMBER,
-    RECORDED,
-    WITHDRAWN,
-    below,
-    checksum_of,
-    files_of,
-    holds,
-    is_sealed,
-    is_valid,
-    sizes_in,
-)
+from . import catalogue
 from .earlier_notes import launch_fields
 from .job_note import JobNote, StoredJob
 from .jobs import job_note, job_notes, next_note, note_job, propose_note, stored_jobs
@@ -131,7 +120,7 @@ def job_id_of(folder: Path) -> str:
 
 
 def launch_note(folder: Path, place: Path, command: Sequence[str] = ()) -> JobNote:
-    words = checksum_of(msgspec.json.encode(command))
+    words = catalogue.checksum_of(msgspec.json.encode(command))
     return JobNote(
         socket.gethostname(), str(folder.resolve()), str(place.resolve()), words, script_variables(command)
     )
@@ -141,7 +130,7 @@ def _with_name(note: JobNote, job: str) -> JobNote:
     """Add the name ``job`` to a launcher's ``note`` that has none."""
     if not (job and note.host) or _NAME_VARIABLE in dict(note.variables):
         return note
-    name = _NAME_VARIABLE, checksum_of(os.fsencode(job))[-8:]
+    name = _NAME_VARIABLE, catalogue.checksum_of(os.fsencode(job))[-8:]
     return msgspec.structs.replace(note, variables=(*note.variables, name))
 
 
@@ -169,7 +158,9 @@ def script_variables(command: Sequence[str]) -> tuple[tuple[str, str], ...]:
 
 def variable_digests(names: Iterable[str]) -> tuple[tuple[str, str], ...]:
     lasting = sorted(name for name in names if not _PASSING_VARIABLE.search(name))
-    return tuple((name, checksum_of(os.fsencode(os.environ.get(name, "")))[-8:]) for name in lasting)
+    return tuple(
+        (name, catalogue.checksum_of(os.fsencode(os.environ.get(name, "")))[-8:]) for name in lasting
+    )
 
 
 def launched_jobs(folder: Path, place: Path) -> tuple[JobNote, list[StoredJob]]:
@@ -212,36 +203,39 @@ def _refuse_copy(folder: Path, place: Path) -> None:
 
 def inventory(place: Path) -> list[Entry]:
     """Return the checkpoint at ``place``, or those up to two levels below it, by step. Raises OSError."""
-    is_one = (place / RECORDED).exists()
-    paths = [place] if is_one else [path for path in below(place, 2) if _is_checkpoint(path)]
-    used = {folder for path in paths if (folder := files_of(path)) != path}
+    is_one = (place / catalogue.RECORDED).exists()
+    paths = [place] if is_one else [path for path in catalogue.below(place, 2) if _is_checkpoint(path)]
+    used = {folder for path in paths if (folder := catalogue.files_of(path)) != path}
     shown = (path for path in paths if path not in used)
     return sorted(filter(None, map(_entry, shown)), key=lambda entry: (entry.step, entry.written))
 
 
 def _is_checkpoint(path: Path) -> bool:
     return bool(NAME_OR_DRAFT.fullmatch(path.name)) or (
-        path.name.startswith("step-") and holds(path, RECORDED)
+        path.name.startswith("step-") and catalogue.holds(path, catalogue.RECORDED)
     )
 
 
 def _entry(path: Path) -> Entry | None:
     """Describe the checkpoint at ``path``, or return None if a running job has just deleted it."""
     try:
-        folder = files_of(path)
-        sizes = {name: size for name, size in sizes_in(folder).items() if name != WITHDRAWN}
-        dated = [name for name in (RECORDED, NUMBER) if name in sizes] or list(sizes)  # written last
+        folder = catalogue.files_of(path)
+        sizes = {
+            name: size for name, size in catalogue.sizes_in(folder).items() if name != catalogue.WITHDRAWN
+        }
+        written_last = catalogue.RECORDED, catalogue.NUMBER
+        dated = [name for name in written_last if name in sizes] or list(sizes)
         written = (folder / dated[0]).stat().st_mtime if dated else 0.0
     except FileNotFoundError, NotADirectoryError:
         return None
-    if not sizes and not (path / RECORDED).exists():
+    if not sizes and not (path / catalogue.RECORDED).exists():
         return None
     state = "milestone" if path.name.endswith(MILESTONE) else "recorded"
-    if (path / WITHDRAWN).exists():
+    if (path / catalogue.WITHDRAWN).exists():
         state = "withdrawn"
-    elif not is_sealed(path):
+    elif not catalogue.is_sealed(path):
         state = "unrecorded"
-    elif not is_valid(path):  # a rollback has cut it off
+    elif not catalogue.is_valid(path):  # a rollback has cut it off
         state = "withdrawn"
     number = path.name.removeprefix("step-").partition("-")[0]
     return Entry(path, int(number) if number.isdecimal() else 0, state, sum(sizes.values()), written)

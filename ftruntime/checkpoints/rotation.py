@@ -17,37 +17,12 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.head import CANDIDATE, MILESTONE, SKIPPING, Checkpoint, Fork, Written
 from ftruntime.protocol.ids import Step
 
+from . import catalogue
 from ._kept import is_kept
-from .catalogue import (
-    NAME,
-    PART,
-    POINTER,
-    RECORDED,
-    SEAL_FORMAT,
-    Seal,
-    checksum_of_files,
-    data_of,
-    delete,
-    draft_of,
-    durable,
-    files_of,
-    fork_file,
-    forks_in,
-    is_original,
-    is_pointed_to,
-    is_sealed,
-    publish,
-    read_into,
-    remove_if_empty,
-    sizes_in,
-    sums_of,
-    with_checksum,
-    write_stream,
-)
 from .object_path import _Refusal, is_url
 from .runs import read_run, read_skips
 
-NAME_OR_DRAFT: Final = re.compile(rf"{NAME.pattern}(\.(part|by)-\d+-\d+)?")
+NAME_OR_DRAFT: Final = re.compile(rf"{catalogue.NAME.pattern}(\.(part|by)-\d+-\d+)?")
 # Unlike a full disk or an outage, these do not pass.
 _LASTING: Final = (
     errno.EROFS,
@@ -81,7 +56,9 @@ def settle(folder: Path, listed: Sequence[Checkpoint], kept: int, resumed_at: St
     obsolete = []
     for path in sorted(folder.glob("step-*")):  # a checkpoint before its upload
         if named := NAME_OR_DRAFT.fullmatch(path.name):
-            stays = named["kind"] == MILESTONE and (PART not in path.name or is_pointed_to(path))
+            stays = named["kind"] == MILESTONE and (
+                catalogue.PART not in path.name or catalogue.is_pointed_to(path)
+            )
             stays |= named["kind"] == CANDIDATE and any(path.name.startswith(one.name) for one in listed)
             is_doubtful = named["kind"] in (SKIPPING, CANDIDATE)
             if not stays and int(named["step"]) < (newest if is_doubtful else oldest):
@@ -97,8 +74,8 @@ def superseded(kept: int) -> str:
 def seal_all(folder: Path, listed: Sequence[Checkpoint]) -> None:
     """Seal those checkpoints in ``folder`` that the head has ``listed`` although their writers could not seal
     them. Raises OSError."""
-    if unsealed := [one for one in listed if not (folder / one.name / RECORDED).exists()]:
-        timeline = max((fork.round for fork in forks_in(folder)), default=0)
+    if unsealed := [one for one in listed if not (folder / one.name / catalogue.RECORDED).exists()]:
+        timeline = max((fork.round for fork in catalogue.forks_in(folder)), default=0)
         _do_all([partial(_seal_late, folder / one.name, Written(one, timeline=timeline)) for one in unsealed])
 
 
@@ -107,9 +84,9 @@ def _seal_late(path: Path, written: Written) -> None:
     try:
         seal(path, written)
         names = [file.name for file in path.iterdir()]
-        if names and all(name.startswith(RECORDED) for name in names):
-            (path / RECORDED).unlink(missing_ok=True)
-            remove_if_empty(path)
+        if names and all(name.startswith(catalogue.RECORDED) for name in names):
+            (path / catalogue.RECORDED).unlink(missing_ok=True)
+            catalogue.remove_if_empty(path)
     except FileNotFoundError:
         if path.exists():
             raise
@@ -117,17 +94,17 @@ def _seal_late(path: Path, written: Written) -> None:
 
 def note_forks(folder: Path, forks: Sequence[Fork]) -> None:
     """Store the head's ``forks`` in the run's ``folder``, for a start without the store. Raises OSError."""
-    noted = forks_in(folder)
+    noted = catalogue.forks_in(folder)
     for fork in forks:
         if fork not in noted and folder.exists():  # creating it would hide that its volume is not mounted
-            durable(fork_file(folder, fork))
+            catalogue.durable(catalogue.fork_file(folder, fork))
 
 
 def clear_forks(folder: Path) -> None:
     """Delete the forks that an earlier job has left in ``folder``. A new job counts its rounds from 1 again,
     so they would cut its checkpoints off. Raises OSError."""
-    for fork in forks_in(folder):
-        fork_file(folder, fork).unlink(missing_ok=True)
+    for fork in catalogue.forks_in(folder):
+        catalogue.fork_file(folder, fork).unlink(missing_ok=True)
 
 
 def _do_all(tasks: Sequence[Callable[[], None]]) -> None:
@@ -142,65 +119,66 @@ def _do_all(tasks: Sequence[Callable[[], None]]) -> None:
         raise OSError(str(errors[0]))
 
 
-def seal(path: Path, written: Written, file: str = RECORDED) -> None:
+def seal(path: Path, written: Written, file: str = catalogue.RECORDED) -> None:
     """Mark the checkpoint at ``path`` as valid, if it exists. Raises OSError."""
-    if is_sealed(path) or not path.is_dir():
+    if catalogue.is_sealed(path) or not path.is_dir():
         return
     listed = written.checkpoint
     run = read_run(path.parent)
-    content = Seal(
+    content = catalogue.Seal(
         listed.step,
         listed.lineage,
         listed.ledger,
         name=listed.name,
         job="" if run is None else run.job_id,
-        files=checksum_of_files(path),
+        files=catalogue.checksum_of_files(path),
         settings="" if run is None else msgspec.json.encode(run).decode(),
         skips=read_skips(path.parent),
-        format=SEAL_FORMAT,
+        format=catalogue.SEAL_FORMAT,
         round=written.round,
         timeline=written.timeline,
     )
-    durable(path / file, with_checksum(content))
+    catalogue.durable(path / file, catalogue.with_checksum(content))
 
 
 def _delete_if_own(path: Path, reason: str = "") -> None:
     """Delete ``path`` if this job has written it and need not keep it, and log any ``reason``.
     ``step-10-bf16`` may be a user's export or copy."""
-    if is_kept(path) and (PART not in path.name or is_pointed_to(path)):
+    if is_kept(path) and (catalogue.PART not in path.name or catalogue.is_pointed_to(path)):
         return
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-        is_draft = NAME.fullmatch(path.name) is None
-        names = () if is_draft else sizes_in(path)
+        is_draft = catalogue.NAME.fullmatch(path.name) is None
+        names = () if is_draft else catalogue.sizes_in(path)
         has_our_files = any(
-            name in (POINTER, RECORDED, sums_of(0)) or name.endswith(".shard") for name in names
+            name in (catalogue.POINTER, catalogue.RECORDED, catalogue.sums_of(0)) or name.endswith(".shard")
+            for name in names
         )
-        if is_draft or (has_our_files and is_original(path)):
+        if is_draft or (has_our_files and catalogue.is_original(path)):
             is_logged = reason and "." not in path.name and path.exists()
-            delete(path)
+            catalogue.delete(path)
             if is_logged:
                 inform(f"deleted checkpoint {path}: {reason}")
         elif is_url(path) and not names:  # a bucket has kept the folder of a deleted checkpoint
-            remove_if_empty(path)
+            catalogue.remove_if_empty(path)
 
 
 def probe(place: Path) -> None:
     """Save, publish, list, read and delete a tiny checkpoint in ``place``, with the calls of a real one.
     Raises OSError."""
     final = place / f"probe-{secrets.token_hex(8)}"
-    draft = draft_of(final, "0-0")
+    draft = catalogue.draft_of(final, "0-0")
     content = secrets.token_bytes(16)
-    write_stream(draft / data_of(0), lambda write: write(memoryview(content)))
-    durable(draft / sums_of(0))
-    publish(draft, final)
-    folder = files_of(final)
+    catalogue.write_stream(draft / catalogue.data_of(0), lambda write: write(memoryview(content)))
+    catalogue.durable(draft / catalogue.sums_of(0))
+    catalogue.publish(draft, final)
+    folder = catalogue.files_of(final)
     second_half = bytearray(8)
-    read_into([memoryview(second_half)], folder / data_of(0), 8)
-    if data_of(0) not in sizes_in(folder) or second_half != content[8:]:
+    catalogue.read_into([memoryview(second_half)], folder / catalogue.data_of(0), 8)
+    if catalogue.data_of(0) not in catalogue.sizes_in(folder) or second_half != content[8:]:
         raise OSError(f"{folder} does not hold what was just written there")
     with contextlib.suppress(OSError):  # such a job can save, and reports what it cannot delete
-        delete(final)
-        delete(draft)
+        catalogue.delete(final)
+        catalogue.delete(draft)
 
 
 def refuse_unusable(place: Path) -> None:

@@ -19,15 +19,7 @@ from typing import Final, NamedTuple
 
 from ftruntime.health.heartbeat import ON_HOST, Condition, DueSteps, Slot, Vitals
 from ftruntime.health.limits import full_limit_s
-from ftruntime.observe.activity import (
-    communicates,
-    device_allocations,
-    frame_of,
-    lines_of,
-    place_of,
-    stack_checksum,
-    waits_for_device,
-)
+from ftruntime.observe import activity
 from ftruntime.protocol.leader import STALLED_S
 from ftruntime.system.threads import RankThread
 
@@ -68,18 +60,18 @@ class _Probe:
 
     def has_moved(self) -> bool:
         """Whether the busy thread is at a place where it has not been seen lately, or its GPU works."""
-        frame = frame_of(self.thread)
-        place = None if frame is None else lines_of(frame)
+        frame = activity.frame_of(self.thread)
+        place = None if frame is None else activity.lines_of(frame)
         if place not in self.places:
             self.places.append(place)
             return True
         if frame is None or self.waited_s < EXAMINE_S:
             return False
-        self.site = stack_checksum(frame) % ON_HOST
-        if not (communicates(frame) or waits_for_device(frame)):
+        self.site = activity.stack_checksum(frame) % ON_HOST
+        if not (activity.communicates(frame) or activity.waits_for_device(frame)):
             self.site |= ON_HOST
         # While a GPU works through batches, the thread is always seen at the line that waits for it.
-        before, self.allocations = self.allocations, device_allocations(frame) or self.allocations
+        before, self.allocations = self.allocations, activity.device_allocations(frame) or self.allocations
         return 0 < before < self.allocations
 
     def reset(self) -> None:
@@ -92,10 +84,10 @@ class _Probe:
         self.pending = False
 
     def describe(self) -> BusyThread:
-        frame = frame_of(self.thread)
+        frame = activity.frame_of(self.thread)
         if frame is None:
             return BusyThread(self.name, self.waited_s)
-        return BusyThread(self.name, self.waited_s, place_of(frame), communicates(frame))
+        return BusyThread(self.name, self.waited_s, activity.place_of(frame), activity.communicates(frame))
 
 
 class Watchdog:
@@ -198,12 +190,12 @@ class Watchdog:
 
     def stack(self) -> str:
         """Return the stack of the thread that has been busy longest, or "" if none is busy."""
-        frame = frame_of(self._slowest().thread) if self.busy_s else None
+        frame = activity.frame_of(self._slowest().thread) if self.busy_s else None
         return "".join(traceback.format_stack(frame)) if frame else ""
 
     def frame(self, name: str) -> FrameType | None:
         """Return the innermost frame of the thread ``name``; None until it has run a task of the watchdog."""
-        return frame_of(next(probe.thread for probe in self._probes if probe.name == name))
+        return activity.frame_of(next(probe.thread for probe in self._probes if probe.name == name))
 
     def _slowest(self) -> _Probe:
         return max(self._probes, key=lambda probe: probe.waited_s)

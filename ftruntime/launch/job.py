@@ -17,16 +17,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from ftruntime.checkpoints import inventory
 from ftruntime.checkpoints._earlier_runs import keep_finished
 from ftruntime.checkpoints.catalogue import BadCheckpoint, folder_of
 from ftruntime.checkpoints.deadline import JOIN_S, request, within
-from ftruntime.checkpoints.inventory import (
-    checkpoints_of,
-    choose_checkpoints,
-    job_id_of,
-    note_launch,
-    read_launch,
-)
 from ftruntime.checkpoints.jobs import withdraw_note
 from ftruntime.checkpoints.notes import read_note
 from ftruntime.checkpoints.object_path import is_url, location
@@ -533,8 +527,8 @@ class LaunchedJob:
             return None
         unexported = "yes" if head.finished and not succeeded else ""  # the script may then be mended
         with contextlib.suppress(OSError):
-            if (self._has_joined or succeeded) and read_launch(folder).unexported != unexported:
-                note_launch(folder, unexported=unexported)
+            if (self._has_joined or succeeded) and inventory.read_launch(folder).unexported != unexported:
+                inventory.note_launch(folder, unexported=unexported)
         run = folder_of(self._checkpoints, head.chain[0].lineage)
         with contextlib.suppress(OSError, ConfigError):
             head = within(JOIN_S, partial(with_unlisted, self._view.config, head, run))
@@ -556,8 +550,10 @@ class LaunchedJob:
 def _reach_checkpoints(options: Options) -> Path:
     """Choose the checkpoint location, test it and return it. Raises ConfigError if a file system does not
     answer in time; object stores have their own timeouts."""
-    reach = partial(choose_checkpoints, options.folder, options.checkpoints, options.command, options.job)
-    place = location(options.checkpoints) if options.checkpoints else checkpoints_of(options.folder)
+    reach = partial(
+        inventory.choose_checkpoints, options.folder, options.checkpoints, options.command, options.job
+    )
+    place = location(options.checkpoints) if options.checkpoints else inventory.checkpoints_of(options.folder)
     if is_url(place):
         return reach()
     try:
@@ -611,7 +607,7 @@ def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path
     facts = {
         "default": options.is_default_folder,
         "given": names_newest(options.folder, checkpoints, given),
-        "unexported": bool(read_launch(options.folder).unexported),
+        "unexported": bool(inventory.read_launch(options.folder).unexported),
     }
     return JobSpec(
         name=options.job,
@@ -622,7 +618,7 @@ def _job_spec(options: Options, store: Where, begin_with: str, checkpoints: Path
         folder=str(options.folder.absolute()),
         begin_with=begin_with,
         checkpoints=str(checkpoints),
-        job_id=job_id_of(options.folder),
+        job_id=inventory.job_id_of(options.folder),
         history=options.history,
         min_replicas=options.min_replicas,
         shrinks=options.on_gpu_loss == "shrink",

@@ -27,15 +27,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from ..health.step_count import (
-    STATE_MAKER,
-    Earlier,
-    StepCounter,
-    callers,
-    file_time,
-    own_count,
-    watch_until_joined,
-)
+from ..health import step_count
 from ..system.after_import import when_imported
 from ._kept_files import INDEX, KeptFiles
 from .file_watch import watch_files
@@ -54,7 +46,11 @@ class ResumeCheck:
     ``given`` is the checkpoint that ``--resume`` has named for this start, if the job ``has_option``."""
 
     def __init__(
-        self, earlier: Earlier, counter: StepCounter, given: Resumed | None = None, has_option: bool = False
+        self,
+        earlier: step_count.Earlier,
+        counter: step_count.StepCounter,
+        given: Resumed | None = None,
+        has_option: bool = False,
     ) -> None:
         self.is_watching = True
         self._has_option = has_option or given is not None
@@ -62,7 +58,7 @@ class ResumeCheck:
         self._earlier = earlier
         self._counter = counter
         self._variables = dict(os.environ)
-        self._restarted_at = file_time()
+        self._restarted_at = step_count.file_time()
         self._is_guarding = earlier.must_resume
         self._is_decided = False
         self._read: list[Path] = []
@@ -73,7 +69,7 @@ class ResumeCheck:
         watch_files(self)
         os.register_at_fork(after_in_child=self._forked)
         atexit.register(self._exiting)
-        watch_until_joined(self)
+        step_count.watch_until_joined(self)
         when_imported("torch", self._watch_optimizers)
 
     def remove(self) -> None:
@@ -109,7 +105,7 @@ class ResumeCheck:
             return False
         if not self._earlier.since <= found.st_mtime < self._restarted_at or "__pycache__" in path.parts:
             return False
-        return not any(module.startswith(COMPILERS) for module in callers())
+        return not any(module.startswith(COMPILERS) for module in step_count.callers())
 
     def will_read(self, path: Path) -> None:
         is_needed = not self._is_decided or (self._given is not None and self._given.knows(path))
@@ -158,10 +154,10 @@ class ResumeCheck:
         sys.modules["torch.optim.optimizer"].register_optimizer_step_pre_hook(before_step)
 
     def _decide(self, optimizer: Any) -> None:
-        if STATE_MAKER in callers():
+        if step_count.STATE_MAKER in step_count.callers():
             return
         self._is_decided = True
-        earlier, count = self._earlier, own_count(optimizer)
+        earlier, count = self._earlier, step_count.own_count(optimizer)
         self._counter.note(began=count or 0)  # a compiled step cannot
         has_resumed = not earlier.has_stepped or (count or 0) > earlier.began
         read = [self._kept.copies.get(path, path) for path in self._read]

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from ftruntime import wire
 from ftruntime.observe.report import Report
 from ftruntime.observe.status import status
 from ftruntime.protocol.errors import ConfigError
@@ -19,21 +20,10 @@ from ftruntime.stores.where import etcd_backend, read_content
 from ftruntime.stores.where import where as parsed
 from ftruntime.system.files import read_bounded
 from ftruntime.system.formats import refusal_of_json
-from ftruntime.wire import (
-    Connection,
-    Dial,
-    Endpoint,
-    Frame,
-    Handlers,
-    Loop,
-    PeerIdentity,
-    checked_token,
-    decoder,
-)
 
 CONNECT = "connect.json"  # in the folder of a run: where its store is, and the token; readable by its owner
 FORMAT = 1  # of that file, which has no number
-decode_looked = decoder(StatusReply)
+decode_looked = wire.decoder(StatusReply)
 
 
 class Unreachable(Exception):
@@ -47,10 +37,10 @@ class Connect(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     job: str
     token: str
 
-    def client(self, loop: Loop, kind: str, callbacks: StoreCallbacks) -> Client:
+    def client(self, loop: wire.Loop, kind: str, callbacks: StoreCallbacks) -> Client:
         """Connect to the store as a peer of that ``kind``. Raises ConfigError."""
-        who = PeerIdentity(kind, self.job)
-        return client_of(loop, parsed(self.store), checked_token(self.token), who, callbacks)
+        who = wire.PeerIdentity(kind, self.job)
+        return client_of(loop, parsed(self.store), wire.checked_token(self.token), who, callbacks)
 
     def write(self, folder: Path) -> None:
         """Write ``connect.json`` in ``folder`` atomically, readable only by its owner. Raises OSError."""
@@ -110,8 +100,8 @@ def look(at: Connect, seconds: float = 5.0) -> dict[str, Any]:
 
 def read_store(at: Connect, seconds: float = 5.0) -> tuple[View, tuple[Report, ...]]:
     """Return the store's content and the reports that it keeps. Raises Unreachable, ConfigError."""
-    store, token = parsed(at.store), checked_token(at.token)
-    who = PeerIdentity("observer", at.job)
+    store, token = parsed(at.store), wire.checked_token(at.token)
+    who = wire.PeerIdentity("observer", at.job)
     try:
         if store.kind == "embedded":
             return _looked(store.endpoints[0], token, who, seconds)
@@ -125,10 +115,10 @@ def read_store(at: Connect, seconds: float = 5.0) -> tuple[View, tuple[Report, .
 
 
 def _looked(
-    endpoint: Endpoint, token: bytes, who: PeerIdentity, seconds: float
+    endpoint: wire.Endpoint, token: bytes, who: wire.PeerIdentity, seconds: float
 ) -> tuple[View, tuple[Report, ...]]:
     """Return the content and the status reports of an embedded store. Raises StoreUnavailable."""
-    loop = Loop()
+    loop = wire.Loop()
     found: list[StatusReply | str] = []
 
     def end(outcome: StatusReply | str) -> None:
@@ -136,7 +126,7 @@ def _looked(
         loop.stop()
 
     loop.after(seconds, lambda: end(f"no answer within {seconds:g} s"))
-    Dial(loop, endpoint, token, who, decode_looked, asking(StatusRequest(), end, end), end)
+    wire.Dial(loop, endpoint, token, who, decode_looked, asking(StatusRequest(), end, end), end)
     loop.run()
     if isinstance(found[0], str):
         raise StoreUnavailable(found[0])
@@ -145,15 +135,15 @@ def _looked(
 
 def asking(
     request: msgspec.Struct, answered: Callable[[Any], object], lost: Callable[[str], object]
-) -> Callable[[Connection, PeerIdentity], Handlers]:
+) -> Callable[[wire.Connection, wire.PeerIdentity], wire.Handlers]:
     """Return a callback for ``Dial`` that sends ``request``, and hangs up at the first reply."""
 
-    def met(connection: Connection, who: PeerIdentity) -> Handlers:
+    def met(connection: wire.Connection, who: wire.PeerIdentity) -> wire.Handlers:
         def replied(reply: Any, payload: object) -> None:
             connection.close()
             answered(reply)
 
-        connection.send(Frame(request))
-        return Handlers(replied, lost)
+        connection.send(wire.Frame(request))
+        return wire.Handlers(replied, lost)
 
     return met

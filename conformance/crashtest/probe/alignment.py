@@ -14,15 +14,7 @@ from typing import Any, Final
 
 import torch
 from torch.nn.modules.module import register_module_parameter_registration_hook
-from torch.utils.data import (
-    ConcatDataset,
-    DataLoader,
-    DistributedSampler,
-    IterableDataset,
-    Subset,
-    SubsetRandomSampler,
-    dataloader,
-)
+from torch.utils import data
 
 from .tensors import row_digests
 from .training import TrainingProbe, wrap
@@ -45,9 +37,9 @@ class Alignment:
     def install(self) -> None:
         for name in ("randperm", "randint", "multinomial"):
             setattr(torch, name, _fixed_in_samplers(getattr(torch, name)))
-        wrap(DataLoader, "__init__", self._create)
-        wrap(dataloader._BaseDataLoaderIter, "__init__", self._read)
-        wrap(dataloader._BaseDataLoaderIter, "__next__", self._next)
+        wrap(data.DataLoader, "__init__", self._create)
+        wrap(data.dataloader._BaseDataLoaderIter, "__init__", self._read)
+        wrap(data.dataloader._BaseDataLoaderIter, "__next__", self._next)
         register_module_parameter_registration_hook(lambda *_: self._forget_peeks())
 
     def _create(self, create: Callable[..., None], loader: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -57,10 +49,10 @@ class Alignment:
     def _seed_samples(self, dataset: Any) -> None:
         """Let random augmentations follow the index of their sample."""
         kind = type(dataset)
-        if kind is Subset or kind is ConcatDataset:
-            for part in [dataset.dataset] if kind is Subset else dataset.datasets:
+        if kind is data.Subset or kind is data.ConcatDataset:
+            for part in [dataset.dataset] if kind is data.Subset else dataset.datasets:
                 self._seed_samples(part)
-        elif not (isinstance(dataset, IterableDataset) or kind.__module__.startswith("ftruntime.")):
+        elif not (isinstance(dataset, data.IterableDataset) or kind.__module__.startswith("ftruntime.")):
             is_python = hasattr(getattr(kind, "__getitem__", None), "__code__")
             if is_python and kind not in self._seeded_classes:
                 self._seeded_classes.add(kind)
@@ -115,10 +107,10 @@ def _fixed_order(known_order: Callable[..., Any], sampler: Any, seed: int, layou
     from ftruntime.train.state.seeds import random_state_kept
 
     if type(sampler).__module__ in SAMPLER_MODULES:
-        if isinstance(sampler, DistributedSampler) and sampler.shuffle:  # of all ranks together
+        if isinstance(sampler, data.DistributedSampler) and sampler.shuffle:  # of all ranks together
             count = len(sampler.dataset)  # type: ignore[arg-type]
             return known_order(torch.randperm(count, generator=_generator()).tolist(), seed)
-        if isinstance(sampler, SubsetRandomSampler) or hasattr(sampler, "replacement"):
+        if isinstance(sampler, data.SubsetRandomSampler) or hasattr(sampler, "replacement"):
             with random_state_kept(_device()):
                 return known_order(list(sampler), seed)
     return known_order(sampler, seed, layout)

@@ -19,16 +19,9 @@ from torch.utils.data import DataLoader, Dataset, dataloader
 from emulator.gpu import heap
 
 from ..records import Summary, Update
+from . import tensors
 from ._precision import is_narrow, updates_narrow
 from .copies import in_script, is_of_script, is_readable
-from .tensors import (
-    GENERATORS,
-    global_generators,
-    summarise,
-    summarise_content,
-    summarise_generator,
-    summarise_numbers,
-)
 
 FEWEST_ELEMENTS: Final = 4  # with fewer, any tensor may seem to move towards a parameter
 WRAPPERS: Final = re.compile(r"^module\.|(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.")
@@ -74,17 +67,17 @@ class StateFinder:
         for optimizer in optimizers:
             for _, param in _parameters(optimizer):
                 name = self._names[id(param)]
-                update.weights[name] = summarise(param)
+                update.weights[name] = tensors.summarise(param)
                 update.coarse |= param.element_size() < 4 or updates_narrow(optimizer)
                 for key, value in optimizer.state.get(param, {}).items():
                     update.coarse |= is_narrow(value)
                     if key == "step" and type(value) in (Tensor, int, float):
                         update.optimizer[f"step of {name}"] = _summarise_count(value)
                     elif isinstance(value, Tensor | int | float):
-                        update.optimizer[f"{key} of {name}"] = summarise(value)
+                        update.optimizer[f"{key} of {name}"] = tensors.summarise(value)
                     elif isinstance(value, list | tuple | dict):  # as the preconditioners of Shampoo are
-                        for part, each in summarise_content(str(key), value):
-                            summary = each if isinstance(each, Summary) else summarise(each)
+                        for part, each in tensors.summarise_content(str(key), value):
+                            summary = each if isinstance(each, Summary) else tensors.summarise(each)
                             update.optimizer[f"{part} of {name}"] = summary
 
     def note_buffers(self, module: nn.Module) -> None:
@@ -119,7 +112,7 @@ class StateFinder:
                     # While FSDP has gathered a parameter, the module holds another tensor, which has no name.
                     is_left_out = id(param) in self._names and id(param) not in moved
                     if (is_left_out or not param.requires_grad) and is_readable(param):
-                        update.other[f"frozen {prefix}{WRAPPERS.sub('', name)}"] = summarise(param)
+                        update.other[f"frozen {prefix}{WRAPPERS.sub('', name)}"] = tensors.summarise(param)
                 if type(module).get_extra_state is not nn.Module.get_extra_state:
                     kind = type(module).__name__
                     self._record_object(update, kind, module.get_extra_state, f" in {prefix}{path or kind}")
@@ -131,8 +124,8 @@ class StateFinder:
         """Add the dicts and objects that a Trainer was given as its state to ``update``."""
         for name, one in objects.items():
             content = one if isinstance(one, dict) else one.state_dict()
-            for key, value in summarise_content(name, content):
-                update.other[key] = value if isinstance(value, Summary) else summarise(value)
+            for key, value in tensors.summarise_content(name, content):
+                update.other[key] = value if isinstance(value, Summary) else tensors.summarise(value)
 
     def record_variables(
         self, update: Update, optimizers: Sequence[Any], given: Collection[Any] | None = None
@@ -147,7 +140,7 @@ class StateFinder:
         modules = (module for _, root in self._trained for _, module in _submodules(root()))
         known += [id(buffer) for module in modules for buffer in module.buffers(recurse=False)]
         has_trainer = given is not None  # which seeds each microbatch, so that generators are no state
-        update.generators = {} if has_trainer else global_generators()
+        update.generators = {} if has_trainer else tensors.global_generators()
         found = list(in_script(known))
         self._record_untrained(update, found, given)
         for path, value in [*found, *((f"optimizer {n}", one) for n, one in enumerate(optimizers, 1))]:
@@ -155,9 +148,9 @@ class StateFinder:
             if issubclass(kind, Tensor):
                 fits = is_readable(value) and value.is_floating_point() and value.shape in shapes
                 if fits and not STATISTICS.search(path):
-                    update.copies[path] = summarise(value)
-            elif issubclass(kind, GENERATORS) and kind is not random.SystemRandom and not has_trainer:
-                update.generators[f"the random generator in {path}"] = summarise_generator(value)
+                    update.copies[path] = tensors.summarise(value)
+            elif issubclass(kind, tensors.GENERATORS) and kind is not random.SystemRandom and not has_trainer:
+                update.generators[f"the random generator in {path}"] = tensors.summarise_generator(value)
             elif not callable(getattr(kind, "state_dict", None)) or any(value is one for one in given or ()):
                 continue
             elif issubclass(kind, Optimizer):  # a library's ``state_dict`` may gather from other ranks
@@ -191,7 +184,7 @@ class StateFinder:
             for path, module in root.named_modules():
                 for name, param in module.named_parameters(path, recurse=False):
                     if is_readable(param) and not self._is_local(f"{where}.{name}"):
-                        update.objects[f"{name} of {owner}"] = summarise(param)
+                        update.objects[f"{name} of {owner}"] = tensors.summarise(param)
                 for attribute, summary in _own_buffers(module).items():
                     name = f"{path}.{attribute}".lstrip(".")
                     is_persistent = attribute not in module._non_persistent_buffers_set
@@ -201,7 +194,7 @@ class StateFinder:
     def _record_object(self, update: Update, kind: str, state_dict: Any, where: str) -> None:
         self.reading = True
         try:
-            content = list(summarise_content(kind, state_dict()))
+            content = list(tensors.summarise_content(kind, state_dict()))
         except Exception:  # the script's own code, called at a time that it may not expect
             update.unread.append(kind + where)
             return
@@ -209,7 +202,7 @@ class StateFinder:
             self.reading = False
         for name, value in content:
             if not isinstance(value, Summary) and is_readable(value):
-                value = summarise(value)
+                value = tensors.summarise(value)
             if isinstance(value, Summary) and not NOTES.search(name):
                 update.objects[name + where] = value
 
@@ -217,7 +210,7 @@ class StateFinder:
         """Add to ``update`` the gradients that ``optimizer`` has applied, and settings such as ``lr``."""
         for group, param in _parameters(optimizer):
             if param.grad is not None and (name := self._names.get(id(param))):
-                update.gradients[name] = summarise(param.grad)
+                update.gradients[name] = tensors.summarise(param.grad)
                 update.rates[name] = dict(_numbers(group))
 
     def _name(self, params: list[Tensor], roots: Sequence[Any]) -> None:
@@ -248,13 +241,13 @@ def _parameters(optimizer: Any) -> Iterator[tuple[dict[str, Any], Tensor]]:
 
 def _summarise_count(count: Any) -> Summary:
     if isinstance(count, Tensor) and count.numel() != 1:
-        return summarise(count)
-    return summarise_numbers([float(count)], f"{float(count):g}")
+        return tensors.summarise(count)
+    return tensors.summarise_numbers([float(count)], f"{float(count):g}")
 
 
 def _own_buffers(module: nn.Module) -> dict[str, Summary]:
     buffers = module.named_buffers(recurse=False)
-    return {name: summarise(buffer) for name, buffer in buffers if is_readable(buffer)}
+    return {name: tensors.summarise(buffer) for name, buffer in buffers if is_readable(buffer)}
 
 
 def _additions(optimizer: Any) -> dict[str, Any]:

@@ -16,17 +16,7 @@ import faultinject
 from faultinject import AnyFault, JobShape, Schedule, ScheduleError
 from faultinject.spares import with_repairs
 from faultinject.vocabulary import GpuBroken
-from ftruntime.protocol.config import (
-    Batch,
-    CatchUpMode,
-    Divisor,
-    GradientRetention,
-    JobConfig,
-    LrScaling,
-    StragglerPolicy,
-    Timeouts,
-    load,
-)
+from ftruntime.protocol import config
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_AMOUNT, MOST_CHUNKS, MOST_PROCESSES, MOST_RANKS
 from ftruntime.system.memory import host_bytes
@@ -44,7 +34,8 @@ MOST_FAULTS = (
 # A safety stop, far beyond what a run with faults needs: one that cannot make progress must end.
 STOP_HOURS, STOP_FACTOR = 24.0, 20.0
 
-JOB = JobConfig()  # defines the type, the default and the meaning of the settings that a real job has too
+# Defines the type, the default and the meaning of the settings that a real job has too.
+JOB = config.JobConfig()
 
 Faults = Schedule | Iterator[tuple[AnyFault, ...]]
 
@@ -102,8 +93,8 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     faults: str = "none"
     mtbf_minutes: float | None = None
     fidelity: Literal["fingerprint", "tensor"] = "fingerprint"
-    catch_up: CatchUpMode = JOB.catch_up.mode
-    gradient_retention: GradientRetention = JOB.gradient_retention
+    catch_up: config.CatchUpMode = JOB.catch_up.mode
+    gradient_retention: config.GradientRetention = JOB.gradient_retention
     min_replicas: int | None = None
     buckets: int = 1
     bucket_mib: int = 96
@@ -111,14 +102,14 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     slots: int = JOB.ftar.slots
     streams: int = JOB.streams
     samples_per_step: int = JOB.samples_per_step
-    batch: Batch = JOB.batch
+    batch: config.Batch = JOB.batch
     microbatch: int = JOB.microbatch
     recompute_every: int = JOB.recompute_every
     duplicate_every: int = JOB.duplicate_every
-    stragglers: StragglerPolicy = JOB.stragglers
+    stragglers: config.StragglerPolicy = JOB.stragglers
     checkpoint_every: int = JOB.checkpoint_every
-    divisor: Divisor = JOB.divisor
-    lr_scaling: LrScaling = JOB.lr_scaling
+    divisor: config.Divisor = JOB.divisor
+    lr_scaling: config.LrScaling = JOB.lr_scaling
     step_seconds: float = 20.0
     jitter: float = 0.0
     corpus: tuple[str, ...] = ()
@@ -175,7 +166,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             return self.max_virtual_hours * 3600.0
         return STOP_HOURS * 3600.0 + STOP_FACTOR * self.steps * self.step_seconds
 
-    def job_config(self) -> JobConfig:
+    def job_config(self) -> config.JobConfig:
         """Return the configuration of the emulated job. Raises ConfigError."""
         for name in ("buckets", "bucket_mib", "chunk_mib", "slots"):
             if getattr(self, name) < 1:
@@ -190,7 +181,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         }
         own = {**same, "ftar": ftar, "catch_up": {"mode": self.catch_up}, "timeouts": self._timeouts()}
         own["on_unreadable"] = "skip"  # no operator watches an emulated job
-        return load(merge(own, self.overrides))
+        return config.load(merge(own, self.overrides))
 
     def _timeouts(self) -> dict[str, float]:
         """Return the protocol's timeouts, scaled to the step time.
@@ -198,7 +189,7 @@ class RunSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         The others may have to wait a whole step for a joining replica. So a step must be shorter than two
         chunk timeouts, or that replica would count as stalled.
         """
-        default = Timeouts()
+        default = config.Timeouts()
         patient = PATIENCE * self.step_seconds * (1 + self.jitter)
         return {"chunk": min(max(default.chunk, patient), 0.49 * default.round)}
 
@@ -278,7 +269,7 @@ COUNTS = ("samples_per_step", "spare_hosts", "restart_ranks", "buildings")
 # Fields that JobConfig has by the same name.
 SAME_NAME = tuple(
     name for name in RunSettings.__struct_fields__
-    if name in JobConfig.__struct_fields__ and name != "catch_up"
+    if name in config.JobConfig.__struct_fields__ and name != "catch_up"
 )  # fmt: skip
 
 
@@ -383,7 +374,7 @@ def _check_mtbf(settings: RunSettings) -> None:
         )
 
 
-def _check_device(settings: RunSettings, job: JobConfig) -> None:
+def _check_device(settings: RunSettings, job: config.JobConfig) -> None:
     """Raise ConfigError if a step does not fit in GPU memory, since the rank would die at every restart."""
     ftar, state = job.ftar, settings.state_gib * (1 << 30)
     buffers = 2 * sum(ftar.buckets) + slots_bytes(ftar)  # gradients and their sums

@@ -17,21 +17,7 @@ from ftruntime.protocol.ids import Address, Incarnation, Position, Replica
 from ftruntime.protocol.rank import Rank
 from ftruntime.protocol.save_turns import SaveLimits
 
-from .commands import (
-    AskToGrow,
-    AskToLeave,
-    Detach,
-    Died,
-    End,
-    Forget,
-    Frozen,
-    HubMessage,
-    Inject,
-    Left,
-    Life,
-    Start,
-    _Starved,
-)
+from . import commands
 from .interface import EmulatedJob
 from .process import Process
 from .process_faults import faults_of
@@ -48,19 +34,19 @@ class Hosts:
 
     def __init__(self, job: EmulatedJob) -> None:
         self._job = job
-        self.teams: dict[Life, Team] = {}
+        self.teams: dict[commands.Life, Team] = {}
         self.warm_up = [0.0] * job.config.replicas
         self._ended: list[Process] = []  # whose devices are not freed yet
         self._known: dict[Address, Incarnation] = {}  # the last life that was seen to end
         self._is_launched = job.settings.restart_rules > 0
 
-    def hear(self, command: HubMessage, now: float) -> None:
+    def hear(self, command: commands.HubMessage, now: float) -> None:
         self._job.alike.settle_all()
         HEAR[type(command)](self, command, now)
 
     # -- starting and ending ---------------------------------------------------------------------------
 
-    def _start(self, command: Start, now: float) -> None:
+    def _start(self, command: commands.Start, now: float) -> None:
         job, (replica, life) = self._job, command.life
         self.warm_up[replica] = command.warm_up_s
         team: Team = {}
@@ -94,7 +80,7 @@ class Hosts:
             until = job.settings.steps if job.settings.agreed_end else 0
             team[0].handle(e.Started(until), now)
 
-    def _end(self, command: End, now: float) -> None:
+    def _end(self, command: commands.End, now: float) -> None:
         team = self.teams.pop(command.life, {})
         for process in team.values():
             if self._job.processes.get(process.address) is process:
@@ -143,26 +129,27 @@ class Hosts:
         if process.alive:
             process.log_crash(cause, now)
             self.kill(process, now)
-            self._job.report(Died(process.life, process.address[1]), now)
+            self._job.report(commands.Died(process.life, process.address[1]), now)
 
     def left(self, process: Process, reason: str, restart: bool, now: float) -> None:
         """End ``process``, which has exited on purpose, and report that to its launcher."""
         if process.alive:
             self.kill(process, now)
             self._job.report(
-                Left(process.life, process.address[1], process.member.incarnation, reason, restart), now
+                commands.Left(process.life, process.address[1], process.member.incarnation, reason, restart),
+                now,
             )
 
     def report_heartbeat(self, process: Process, now: float) -> None:
         """Tell the launcher that ``process`` has frozen, or runs again. In a job without one, only the leader
         can notice a frozen rank, and the scheduler's timeout ends a frozen leader."""
         if process.alive and (self._is_launched or process.address[1] == 0):
-            self._job.report(Frozen(process.life, process.address[1], process.deaf), now)
+            self._job.report(commands.Frozen(process.life, process.address[1], process.deaf), now)
 
     def report_wait(self, process: Process, until: float, now: float) -> None:
         """Tell the launcher that ``process`` gets no samples ``until`` then, if that is long."""
         if self._is_launched and until - now >= LEAST_S:
-            self._job.report(_Starved(process.life, process.address[1], until), now)
+            self._job.report(commands._Starved(process.life, process.address[1], until), now)
 
     def kill(self, process: Process, now: float) -> None:
         """End ``process``. Its connections are reset, so the other ranks of its ring learn of it at once."""
@@ -189,21 +176,21 @@ class Hosts:
 
     # -- the rest ------------------------------------------------------------------------------------------
 
-    def _inject(self, command: Inject, now: float) -> None:
+    def _inject(self, command: commands.Inject, now: float) -> None:
         self._job.inject(command.faults, now)
 
-    def _detach(self, command: Detach, now: float) -> None:
+    def _detach(self, command: commands.Detach, now: float) -> None:
         self.detach(command.replica)
 
-    def _ask(self, command: AskToLeave | AskToGrow, now: float) -> None:
+    def _ask(self, command: commands.AskToLeave | commands.AskToGrow, now: float) -> None:
         leader = self.teams.get(command.life, {}).get(0)
         if leader is not None:
-            if isinstance(command, AskToGrow):
+            if isinstance(command, commands.AskToGrow):
                 leader.handle(e.Grow(), now)
             else:
                 leader.handle(e.Notice() if command.sigterm else e.Leave(), now)
 
-    def _forget(self, command: Forget, now: float) -> None:
+    def _forget(self, command: commands.Forget, now: float) -> None:
         storage = self._job.storage
         for name in [name for name in storage if name not in command.recorded]:
             if int(name.split("-")[1]) < command.oldest:
@@ -215,12 +202,12 @@ def other_configuration(config: JobConfig) -> JobConfig:
     return msgspec.structs.replace(config, samples_per_step=config.samples_per_step + 1)
 
 
-HEAR: dict[type[HubMessage], Callable[[Hosts, Any, float], None]] = {
-    Start: Hosts._start,
-    End: Hosts._end,
-    Inject: Hosts._inject,
-    Detach: Hosts._detach,
-    AskToLeave: Hosts._ask,
-    AskToGrow: Hosts._ask,
-    Forget: Hosts._forget,
+HEAR: dict[type[commands.HubMessage], Callable[[Hosts, Any, float], None]] = {
+    commands.Start: Hosts._start,
+    commands.End: Hosts._end,
+    commands.Inject: Hosts._inject,
+    commands.Detach: Hosts._detach,
+    commands.AskToLeave: Hosts._ask,
+    commands.AskToGrow: Hosts._ask,
+    commands.Forget: Hosts._forget,
 }

@@ -23,21 +23,7 @@ from ftruntime.protocol.ids import Address, Incarnation, MemberId, Position, Rep
 from ftruntime.protocol.shrink import ShrunkLayout
 
 from ..cluster.consensus_store import EmulatedStore
-from .commands import (
-    COMMAND_S,
-    SEES_DEATH_S,
-    AskToGrow,
-    AskToLeave,
-    Detach,
-    Died,
-    End,
-    Frozen,
-    HubMessage,
-    Left,
-    Life,
-    Start,
-    _Starved,
-)
+from . import commands
 from .gpu_pool import WHOLE, GpuPool
 from .interface import EmulatedJob
 from .spans import Spans
@@ -65,13 +51,14 @@ class Launcher:
         replicas = job.config.replicas
         self.lives = [0] * replicas
         self.states = ["restarting"] * replicas
-        self._living: set[Life] = set()  # that were started, and of which not all processes are gone yet
-        self._registered: dict[Life, Incarnation] = {}
-        self._ending: dict[Life, tuple[str, bool]] = {}  # why, and whether it is to start again
+        # The lives that were started, and of which not all processes are gone yet.
+        self._living: set[commands.Life] = set()
+        self._registered: dict[commands.Life, Incarnation] = {}
+        self._ending: dict[commands.Life, tuple[str, bool]] = {}  # why, and whether it is to start again
         limits = Limits(tries=None if job.settings.restart_rules == 2 else 0)
         self.supervisor = Supervisor(range(replicas), BACKOFF, limits)
-        self._frozen: dict[Life, set[Position]] = {}  # the lives that are being polled
-        self._starved_until: dict[Life, float] = {}
+        self._frozen: dict[commands.Life, set[Position]] = {}  # the lives that are being polled
+        self._starved_until: dict[commands.Life, float] = {}
         self._refused: set[Replica] = set()  # down until an operator has corrected their configuration
         self.given_up = ""
         self._delay = [0.0] * replicas
@@ -80,11 +67,11 @@ class Launcher:
         self._warm_up = [FIRST_WARM_UP_S] * replicas
         self._second_after: dict[Replica, float] = {}
         self._hangs: set[Address] = set()  # ranks of which the next process hangs as soon as it has started
-        self.hung_from_start: dict[Life, tuple[Position, ...]] = {}
+        self.hung_from_start: dict[commands.Life, tuple[Position, ...]] = {}
         self._misconfigured: dict[Replica, bool] = {}  # whether in its program, and not in its settings
-        self.other_programs: set[Life] = set()
+        self.other_programs: set[commands.Life] = set()
         self._pool = GpuPool(job.settings)
-        self.layouts: dict[Life, ShrunkLayout] = {}
+        self.layouts: dict[commands.Life, ShrunkLayout] = {}
         self._running = [WHOLE] * replicas  # of the newest life
         self._broke: set[Replica] = set()  # a GPU of the newest life is broken
         self._waiting: list[Replica] = []  # for a repair or a spare, in order of arrival
@@ -95,7 +82,7 @@ class Launcher:
                 self._start(replica, at)
 
         if self._job.settings.models_repairs:  # GPUs that break at time 0 count for the first lives
-            self._job.kernel.at(now + COMMAND_S, start, None)
+            self._job.kernel.at(now + commands.COMMAND_S, start, None)
         else:
             start(None, now)
 
@@ -103,7 +90,7 @@ class Launcher:
         """Whether the replica has running processes that are not being ended."""
         return self.states[replica] in ("up", "catching up")
 
-    def hear(self, report: HubMessage, now: float) -> None:
+    def hear(self, report: commands.HubMessage, now: float) -> None:
         HEAR[type(report)](self, report, now)
 
     def see(self, head: Head, now: float) -> None:
@@ -132,7 +119,7 @@ class Launcher:
             self._job.reached("launcher.shrink", (replica, 0), now)
         self.lives[replica] += 1
         self.states[replica] = "catching up"
-        self.supervisor.started(replica, now + COMMAND_S, layout.missing)
+        self.supervisor.started(replica, now + commands.COMMAND_S, layout.missing)
         self._living.add(life)
         self._job.reached("launcher.start", (replica, 0), now)
         self._job.command(self._order(life), now)
@@ -144,7 +131,7 @@ class Launcher:
         status = self.supervisor[replica]
         return status.retired or status.state is ProcessState.AWAY
 
-    def _order(self, life: Life) -> Start:
+    def _order(self, life: commands.Life) -> commands.Start:
         replica = life[0]
         hang = tuple(sorted(position for r, position in self._hangs if r == replica))
         self._hangs -= {(replica, position) for position in hang}
@@ -154,9 +141,11 @@ class Launcher:
         if other_program:
             self.other_programs.add(life)
         misconfigured = replica in self._misconfigured and not other_program
-        return Start(life, self._warm_up[replica], hang, misconfigured, self.layouts.get(life), other_program)
+        return commands.Start(
+            life, self._warm_up[replica], hang, misconfigured, self.layouts.get(life), other_program
+        )
 
-    def registered(self, life: Life, incarnation: Incarnation) -> None:
+    def registered(self, life: commands.Life, incarnation: Incarnation) -> None:
         """Record that the leader of ``life`` has registered with the store as ``incarnation``."""
         self._registered[life] = incarnation
         if self._present(life):
@@ -213,7 +202,7 @@ class Launcher:
         self._delay[replica] = 0.0
         self._job.kernel.at(now + wait, self._restart, (replica, self.lives[replica]))
 
-    def _restart(self, which: Life, now: float) -> None:
+    def _restart(self, which: commands.Life, now: float) -> None:
         replica, life = which
         if now < self._away_until[replica]:
             self._job.kernel.at(self._away_until[replica], self._restart, which)
@@ -224,14 +213,14 @@ class Launcher:
 
     # -- ending --------------------------------------------------------------------------------------
 
-    def _newest(self, replica: Replica) -> Life:
+    def _newest(self, replica: Replica) -> commands.Life:
         return replica, self.lives[replica] - 1
 
-    def _present(self, life: Life) -> bool:
+    def _present(self, life: commands.Life) -> bool:
         """Whether ``life`` is its replica's newest incarnation, is running, and is not being shut down."""
         return life == self._newest(life[0]) and self.runs(life[0])
 
-    def _died(self, report: Died, now: float) -> None:
+    def _died(self, report: commands.Died, now: float) -> None:
         replica = report.life[0]
         if now < self._away_until[replica]:
             self._job.kernel.at(self._away_until[replica], self.hear, report)
@@ -241,7 +230,7 @@ class Launcher:
         elif report.life in self._living and report.life not in self._ending:
             self._end(report.life, "a process died", False, now)  # it has a successor, and others of it live
 
-    def _left(self, report: Left, now: float) -> None:
+    def _left(self, report: commands.Left, now: float) -> None:
         replica, number = report.life
         if number != self.lives[replica] - 1 or self.states[replica] == "restarting":
             self._end(report.life, report.reason, False, now)  # a zombie: processes of one life end together
@@ -286,12 +275,12 @@ class Launcher:
             self._end_run(now)
         return verdict.reason
 
-    def _end(self, life: Life, reason: str, restart: bool, now: float) -> None:
-        self._job.command(End(life), now)
+    def _end(self, life: commands.Life, reason: str, restart: bool, now: float) -> None:
+        self._job.command(commands.End(life), now)
         self._ending.setdefault(life, (reason, restart))
-        self._job.kernel.afar(now + 2.0 * COMMAND_S, life, self.ended, life)
+        self._job.kernel.afar(now + 2.0 * commands.COMMAND_S, life, self.ended, life)
 
-    def ended(self, life: Life, now: float) -> None:
+    def ended(self, life: commands.Life, now: float) -> None:
         """Log the exit of ``life`` and expire its lease, now that all its processes are gone."""
         self.layouts.pop(life, None)
         found = self._ending.pop(life, None)
@@ -312,23 +301,23 @@ class Launcher:
         self._spans.restart(replica, now)
         self._restart_later(replica, now)
 
-    def _froze(self, report: Frozen, now: float) -> None:
+    def _froze(self, report: commands.Frozen, now: float) -> None:
         if not report.is_frozen:
             self._frozen.get(report.life, set()).discard(report.position)
             return
         self._watch(report.life, now)
         self._frozen[report.life].add(report.position)
 
-    def _starved(self, report: _Starved, now: float) -> None:
+    def _starved(self, report: commands._Starved, now: float) -> None:
         self._watch(report.life, now)
         self._starved_until[report.life] = max(report.until, self._starved_until.get(report.life, 0.0))
 
-    def _watch(self, life: Life, now: float) -> None:
+    def _watch(self, life: commands.Life, now: float) -> None:
         if life not in self._frozen:
             self._frozen[life] = set()
             self._job.kernel.at(now + POLL_S, self._poll, life)
 
-    def _poll(self, life: Life, now: float) -> None:
+    def _poll(self, life: commands.Life, now: float) -> None:
         """Ask the supervisor about a life for as long as a process is frozen or waits for samples. A healthy
         life is not polled, since that would only cost time."""
         replica, job, supervisor = life[0], self._job, self.supervisor
@@ -366,14 +355,14 @@ class Launcher:
 
     # -- launcher faults ---------------------------------------------------------------------------
 
-    def hang_next(self, address: Address) -> Life:
+    def hang_next(self, address: Address) -> commands.Life:
         """Make the rank at ``address`` hang at its next start, and return (replica, number of that start)."""
         self._hangs.add(address)
         return (address[0], self.lives[address[0]])
 
     def start_beside(self, replica: Replica, now: float) -> None:
         """Start a new life of ``replica`` at once, although the present one still runs."""
-        self._job.command(Detach(replica), now)
+        self._job.command(commands.Detach(replica), now)
         self._spans.restart(replica, now)
         self._start(replica, now)
 
@@ -381,7 +370,7 @@ class Launcher:
         """Make the launcher start the replica a second time, ``seconds`` after its next restart."""
         self._second_after[replica] = seconds
 
-    def _second(self, life: Life, now: float) -> None:
+    def _second(self, life: commands.Life, now: float) -> None:
         if self._present(life):
             self.start_beside(life[0], now)
 
@@ -396,9 +385,9 @@ class Launcher:
         life = self._newest(replica)
         self.preempt(replica)
         self._job.kernel.at(now + LEAVES_WITHIN_S, self._make_leave, life)
-        self._job.command(AskToLeave(life, sigterm), now)
+        self._job.command(commands.AskToLeave(life, sigterm), now)
 
-    def _make_leave(self, life: Life, now: float) -> None:
+    def _make_leave(self, life: commands.Life, now: float) -> None:
         if self._present(life):
             self.end(life[0], "it did not leave in time", now)
 
@@ -447,7 +436,7 @@ class Launcher:
     def _find_broken(self, replica: Replica, now: float) -> None:
         """Make the replica crash during its start-up, because one of its GPUs is broken."""
         self._broke.add(replica)
-        self._job.kernel.at(now + SEES_DEATH_S, self.hear, Died(self._newest(replica), 0))
+        self._job.kernel.at(now + commands.SEES_DEATH_S, self.hear, commands.Died(self._newest(replica), 0))
 
     def gpus_repaired(self, replica: Replica, now: float) -> None:
         self._pool.repair(replica)
@@ -469,7 +458,7 @@ class Launcher:
             self._pool.allocate(replica, now)
             self.supervisor.set_growing(replica, True)
             self._job.reached("launcher.grow", (replica, 0), now)
-            self._job.command(AskToGrow(life), now)
+            self._job.command(commands.AskToGrow(life), now)
 
     def _allocate(self, replica: Replica, now: float) -> ShrunkLayout | None:
         """Return the layout of the replica's next life, or None if it must wait for GPUs."""
@@ -484,9 +473,9 @@ class Launcher:
         return layout
 
 
-HEAR: dict[type[HubMessage], Callable[[Launcher, Any, float], None]] = {
-    Died: Launcher._died,
-    Frozen: Launcher._froze,
-    Left: Launcher._left,
-    _Starved: Launcher._starved,
+HEAR: dict[type[commands.HubMessage], Callable[[Launcher, Any, float], None]] = {
+    commands.Died: Launcher._died,
+    commands.Frozen: Launcher._froze,
+    commands.Left: Launcher._left,
+    commands._Starved: Launcher._starved,
 }

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from ftruntime.checkpoints import PlainStorage, rotation
+from ftruntime.checkpoints import PlainStorage, catalogue
 from ftruntime.driver.handlers.checkpoint_writer import CheckpointWriter
 from ftruntime.driver.handlers.hand_over import HandOver
 from ftruntime.protocol.head import Checkpoint
@@ -85,7 +85,7 @@ def test_only_the_leader_that_has_saved_deletes_and_the_next_one_finishes_its_wo
 
 def test_a_save_and_its_seal_do_not_wait_for_a_deletion(tmp_path, monkeypatch):
     deletes, may_delete = threading.Event(), threading.Event()
-    monkeypatch.setattr(rotation, "delete", lambda path: deletes.set() or may_delete.wait())
+    monkeypatch.setattr(catalogue, "delete", lambda path: deletes.set() or may_delete.wait())
     writer = leader(PlainStorage(tmp_path, 0))
     try:
         save_and_list(writer, 1)
