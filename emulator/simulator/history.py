@@ -149,7 +149,6 @@ class Outcome(Struct, frozen=True):
     unexamined:  why ``fthsdp check`` did not judge the job, or "" if it did
     trace:       a checksum of all bytes and times, which a replay must repeat
     log:         what the processes printed, with the faults, steps and exits
-    trained_s:   the time of the steps that were committed
     """
 
     findings: tuple[Finding, ...]
@@ -158,7 +157,6 @@ class Outcome(Struct, frozen=True):
     virtual_s: float = 0.0
     trace: str = ""
     log: tuple[str, ...] = ()
-    trained_s: float = 0.0
 
     @property
     def labels(self) -> tuple[str, ...]:

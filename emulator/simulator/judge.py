@@ -64,7 +64,6 @@ class Judge:
         self.is_broken = self.may_end_early = self.ends_twice = self.is_preempted = False
         self.is_hasty = self.may_lack_logs = False
         self.unexamined = "the journals are on the nodes' own disks" if history.has_bucket else ""
-        self.steps = 0
         self.calm_steps = 0  # since the last fault
         self.findings: list[Finding] = []
         self.damaged: list[Save] = []
@@ -162,7 +161,6 @@ class Judge:
         self._disk_s = disk_s
         if not self.account.charges and step > self.observer.highest_step:
             self.faults.failures.clear()
-        self.steps += 1
         self.calm_steps += 1
 
     def forget_goodput(self) -> None:

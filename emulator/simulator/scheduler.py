@@ -45,7 +45,6 @@ def simulate(history: History, is_hasty: bool = False) -> Outcome:
         round(kernel.now - BOOT_S, 3),
         f"{kernel.trace:08x}",
         tuple(f"{at_s:9.3f} {writer:<12} {PREFIX.sub('', text)}" for at_s, writer, text in console.lines),
-        judge.steps * history.step_s,
     )
 
 
