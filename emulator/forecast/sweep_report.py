@@ -1,6 +1,10 @@
 """Output of a sweep: a table in the terminal, and a page with its curves."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from rich import box
+from rich.console import Console
+from rich.table import Table
 
 from ._sooner import LONGEST_DAYS
 from .capacity import Check
@@ -10,18 +14,12 @@ from .first_screen import DOES_NOT_PAY
 from .report import rendered
 from .sweep import Point, Swept
 
-if TYPE_CHECKING:
-    from rich.console import Console
-
 COLOURS = ("@phase1", "@train", "@away", "@phase3", "@phase4", "@lost", "@phase5")
 DAYS_NOTE = "The days in parentheses are those of checkpoint and restart."
 
 
 def show(swept: Swept, console: Console) -> None:
     """Print every combination, and the best."""
-    from rich import box
-    from rich.table import Table
-
     table = Table(box=box.SIMPLE, pad_edge=False, caption=DAYS_NOTE, caption_justify="left")
     for name in [*map(_short, swept.axes), "min_replicas used", "goodput", "days", "GPU memory", ""]:
         table.add_column(name, justify="right" if name else "left")

@@ -2,7 +2,12 @@
 
 from collections.abc import Iterable, Iterator
 from datetime import date
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
+
+from rich.console import Console
+from rich.progress import Progress
+from rich.table import Table
+from rich.text import Text
 
 from emulator.forecast.records.rows import printable
 from emulator.virtual.results.summary import clock
@@ -13,10 +18,6 @@ from .answer import Answer
 from .first_screen import decision, headline
 from .labels import label
 from .plan import Plan
-
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.table import Table
 
 LONG_SECONDS = 1800.0  # With more wall time left than this, the user is told how to shorten it.
 PACE_SECONDS = 20.0  # The pace is not judged earlier, because the first steps include the start.
@@ -31,8 +32,6 @@ class ProgressBar(Display):
     """Shows how many of the ``total`` steps of all runs are committed."""
 
     def __init__(self, total: int, quiet: bool = False, stream: TextIO | None = None) -> None:
-        from rich.progress import Progress
-
         super().__init__(quiet, stream)
         self._total = total
         self._first: int | None = None  # steps that were done before
@@ -117,8 +116,6 @@ def plan_lines(plan: Plan) -> Iterator[str]:
 
 
 def _table(title: str, columns: Iterable[str], rows: Iterable[Iterable[str]]) -> Table:
-    from rich.text import Text
-
     table = titled_table(title)
     for name in columns:
         table.add_column(name)

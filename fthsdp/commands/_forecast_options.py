@@ -9,10 +9,11 @@ from contextlib import contextmanager
 from io import StringIO
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 import msgspec
+from rich.console import Console
 
 from emulator.forecast.job import PlannedJob
 from emulator.forecast.job_file import check_job, read_job
@@ -23,9 +24,6 @@ from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_PROCESSES
 from ftruntime.system.command_line import UserError
 from ftruntime.system.files import read_bounded, write_atomic
-
-if TYPE_CHECKING:
-    from rich.console import Console
 
 PAGE_MARK = b'<script type="application/json" id="figures">'
 # What these commands write, and how to tell it from something else of that name.
@@ -123,8 +121,6 @@ def tell(answer: Any, as_json: bool, show: Callable[[Any, Console], None], repor
     if as_json:
         say(msgspec.json.encode(answer).decode(), report)
         return
-    from rich.console import Console
-
     sys.stderr.flush()
     text, seen = StringIO(), Console(file=sys.stdout)
     # Render into a buffer: rich would exit on a closed pipe.
