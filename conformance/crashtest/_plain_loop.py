@@ -31,9 +31,8 @@ def compare_with_plain_loop(recipe: Recipe, history: History, tolerance: float) 
     index_of = _index_of(recipe)
     for step in history.steps:
         if not step.addends:  # a step of dummy batches has attempts too
-            return [
-                Finding(Aspect.SAMPLES, step.number, "no attempt has computed the samples of its plan")
-            ], 0
+            text = "no attempt has computed the samples of its plan"
+            return [Finding(Aspect.SAMPLES, step.number, text)], 0
         if step.samples.keys() - index_of.keys():
             return [Finding(Aspect.SAMPLES, step.number, "it trains a sample that is not in the data")], 0
     with _SEEDING, torch.random.fork_rng(devices=[]):

@@ -36,7 +36,9 @@ def compare_scripts(
     if not any(each.aspect is Aspect.SAMPLES and each.step == 0 for each in findings):
         return Compared(findings, comparison.held, notes)
     if mine == theirs:
-        findings = [_with_advice(each) if each.aspect is Aspect.SAMPLES else each for each in findings]
+        for index, each in enumerate(findings):
+            if each.aspect is Aspect.SAMPLES:
+                findings[index] = each._replace(text=f"{each.text}. {SHUFFLING}")
         return Compared(findings, comparison.held, notes)
     text = (
         f"the global batches differ: a step of the job has {mine} samples, and one of {NAME} {theirs}. "
@@ -44,10 +46,6 @@ def compare_scripts(
     )
     earlier = [each for each in findings if each.step == 0 and each.aspect is Aspect.WEIGHTS]
     return Compared([Finding(Aspect.SAMPLES, 0, text), *earlier], comparison.held, notes, True)
-
-
-def _with_advice(finding: Finding) -> Finding:
-    return finding._replace(text=f"{finding.text}. {SHUFFLING}")
 
 
 def _batch_across_epochs(steps: Sequence[Step], expected: Sequence[Step]) -> int:

@@ -85,9 +85,8 @@ class Trial(CrashTest):
         if not verdict.findings and self._is_repeatable(run):
             from ._plain_loop import compare_samples, compare_with_plain_loop  # it imports torch
 
-            verdict.findings, equal = compare_with_plain_loop(
-                self.recipe, history, self.judge.tolerance(True)
-            )
+            tolerance = self.judge.tolerance(True)
+            verdict.findings, equal = compare_with_plain_loop(self.recipe, history, tolerance)
             self.report.reference += equal
             # A stream that lags, or an order to skip, changes which samples come together.
             is_in_order = self.recipe.batch == "constant" or self.recipe.has(*SHARDS) or not run.faults

@@ -39,9 +39,8 @@ class Exports:
     @property
     def unjudged(self) -> list[str]:
         """The names of the files that no case can compare."""
-        return sorted(
-            {Path(path).name for path, one in self._expected.items() if not one or self._is_elastic}
-        )
+        paths = [path for path, one in self._expected.items() if not one or self._is_elastic]
+        return sorted({Path(path).name for path in paths})
 
     def differences(self, run: Run, history: History) -> Iterator[str | None]:
         """For each file, yield its difference, "" if it is equal, or None if this run cannot tell."""
@@ -92,9 +91,8 @@ class Exports:
             root = str(run.folder)
             written = {path: each for path, each in written.items() if has_content(Path(root + path))}
         else:
-            written = export_histories(
-                run.records[history.steps[-1].place :] if history.steps else [], run.folder
-            )
+            at_end = run.records[history.steps[-1].place :] if history.steps else []
+            written = export_histories(at_end, run.folder)
         return {path: each[-1] if each[-1].weights else None for path, each in written.items()}
 
     def _is_close(self, one: Exported, other: Exported, margin: float = 1.0) -> bool:

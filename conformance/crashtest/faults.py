@@ -310,9 +310,8 @@ class Menu:
         for turn, kind in enumerate(islice(cycle(turns), first_kind, first_kind + count)):
             draw = random.Random(f"{number}/{turn}/{kind}")
             tries = (self._case(draw, kind) for _ in range(TRIES))
-            drawn |= dict.fromkeys(
-                islice((case for case in tries if case not in drawn and case not in taken), 1)
-            )
+            new = (case for case in tries if case not in drawn and case not in taken)
+            drawn |= dict.fromkeys(islice(new, 1))
         return list(drawn)
 
     def _case(self, draw: random.Random, kind: str) -> Case:

@@ -10,6 +10,7 @@ import json
 import secrets
 from collections import deque
 from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from importlib.resources import files
@@ -49,7 +50,7 @@ def address(text: str) -> tuple[str, int]:
     return host.strip("[]") or LOOPBACK, int(port)
 
 
-class LivePage:
+class LivePage(AbstractContextManager["LivePage"]):
     """A context manager that serves the page from background threads until it is closed.
 
     url: the page's address, with the token if there is one
@@ -72,9 +73,6 @@ class LivePage:
             raise ConfigError(f"--serve {where}: {error.strerror or error}; choose another port") from None
         self.url = f"http://{Endpoint(host, self._server.server_address[1])}/{query}"
         self._server.start()
-
-    def __enter__(self) -> LivePage:
-        return self
 
     def __exit__(self, *error: object) -> None:
         self.close()

@@ -8,6 +8,7 @@ Event Format", the JSON object form with complete (X), instant (i) and metadata 
 
 import os
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,7 @@ JOB = -1  # the track of what belongs to no replica
 _encode = msgspec.json.Encoder().encode
 
 
-class TraceWriter:
+class TraceWriter(AbstractContextManager["TraceWriter"]):
     """Streams a trace to ``path``, which appears when it is complete: at the end of a ``with`` block.
 
     When the context is left by an exception, no file is made. ``span`` is what the driver calls; ``entry``
@@ -63,19 +64,14 @@ class TraceWriter:
     def entry(self, entry: Any) -> None:
         """Write an instant for a log entry about a fault or a rollback, and ignore other entries."""
         kind, time = entry[0], entry[1]
-        if kind == "fault":
-            self.instant(_track_of(entry[2]), f"fault: {entry[2].get('kind', '?')}", time, entry[2])
-        elif kind == "heal":
-            self.instant(_track_of(entry[2]), f"healed: {entry[2].get('kind', '?')}", time, entry[2])
+        if word := {"fault": "fault", "heal": "healed"}.get(kind):
+            self.instant(_track_of(entry[2]), f"{word}: {entry[2].get('kind', '?')}", time, entry[2])
         elif kind == "crash":
             args = {"incarnation": entry[3], "position": entry[4], "cause": entry[5]}
             self.instant(entry[2], "crash", time, args)
         elif kind == "head" and entry[9] is not None:
             shown = ("from_step", "to_step", "lost_steps", "source")
             self.instant(JOB, "rollback", time, {key: entry[9].get(key) for key in shown})
-
-    def __enter__(self) -> TraceWriter:
-        return self
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
         if kind is None:
