@@ -22,6 +22,7 @@ from ftruntime.plain_script.names import CHECKPOINT
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import masked, masked_words
 
+from . import records
 from ._chart import chart_of
 from ._haste import haste_for
 from ._reference import compare_scripts
@@ -31,19 +32,6 @@ from .findings import Aspect, Finding, matches
 from .history import History, has_regular_groups, history_of
 from .job import PATIENCE_S, STEPS, CrashTestJob, program_of
 from .judge import Judge, Verdict, replica_left_out, why_unfinished
-from .records import (
-    SAVING,
-    Configured,
-    LeftOut,
-    Operation,
-    ProbeFailed,
-    Read,
-    Struck,
-    Update,
-    WarmedUp,
-    Wrote,
-    weights_digest,
-)
 from .report import FailedCase, Report, Result
 from .run import Run
 from .samples import passes_an_epoch
@@ -87,11 +75,11 @@ class CaseOutcome(NamedTuple):
     def describe(self) -> str:
         """Describe the case's faults. If one struck at a file operation, name that operation too."""
         operations = {}
-        struck = ""
+        faults, struck = self.run.faults, ""
         for record in self.run.records:
-            if isinstance(record, Operation):
+            if isinstance(record, records.Operation):
                 operations[record.pid] = record.text
-            elif isinstance(record, Struck) and getattr(self.run.faults[record.fault], "operation", None):
+            elif isinstance(record, records.Struck) and getattr(faults[record.fault], "operation", None):
                 struck = f" ({operations.get(record.pid)})"
         return describe(self.case) + struck
 
@@ -202,7 +190,7 @@ class CrashTest:
         self._say("running the job without faults, as the baseline")
         given = self.job
         first = self._execute_undisturbed(self.job)
-        alone = any(isinstance(record, Configured) and not record.launched for record in first.records)
+        alone = any(isinstance(each, records.Configured) and not each.launched for each in first.records)
         if alone and self.job.launcher is None:
             self.job = dataclasses.replace(self.job, command=_launched(self.job.command))
             self._say(f"the script has a Trainer, so the job is: {_shown(self.job.command)}")
@@ -240,9 +228,9 @@ class CrashTest:
 
     def _learn_from_undisturbed(self) -> None:
         first, *others = self._undisturbed
-        updates = [record for record in first.records if isinstance(record, Update)]
-        self._probes["known"] = {weights_digest(update): update.index for update in updates}
-        warm_ups = (record.steps for record in first.records if isinstance(record, WarmedUp))
+        updates = [record for record in first.records if isinstance(record, records.Update)]
+        self._probes["known"] = {records.weights_digest(update): update.index for update in updates}
+        warm_ups = (record.steps for record in first.records if isinstance(record, records.WarmedUp))
         self._probes["warm_up"] = max(warm_ups, default=0)
         for run in others:
             self.judge.learn_from(run)
@@ -266,7 +254,8 @@ class CrashTest:
             why = "it trains in several processes one after another; test each stage by itself"
         if not (why or history.steps):
             why = "no step of a torch optimizer was observed"
-            if read := next((Path(each.path) for each in run.records[::-1] if isinstance(each, Read)), None):
+            reads = (Path(each.path) for each in run.records[::-1] if isinstance(each, records.Read))
+            if read := next(reads, None):
                 why = f"it reads {read.name} and trains no step: move the checkpoints of an earlier run away"
         if why and (own := _own_error(run)):
             raise NotTested(f"{_shown(job.command)} was {own}")
@@ -394,7 +383,7 @@ class CrashTest:
             if getattr(fault, "operation", None):  # Each leaves other files behind.
                 found.add(fault)
             elif kind in KILLS and self.judge.expected.trainer is None:
-                found.add(("a restart", fault.point == SAVING))
+                found.add(("a restart", fault.point == records.SAVING))
             else:
                 found.add((kind, *(getattr(fault, name, "") for name in ("order", "folder", "damage"))))
         return found
@@ -497,7 +486,7 @@ def _saves_remotely(run: Run) -> str:
     """Return why a job cannot be tested whose only checkpoints are uploads, which are dropped, or ""."""
     mirror = run.folder / MIRROR
     has_files = any(
-        isinstance(each, Wrote) and Path(each.path).is_relative_to(mirror) for each in run.records
+        isinstance(each, records.Wrote) and Path(each.path).is_relative_to(mirror) for each in run.records
     )
     uploads = [target for target in run.notes.dropped if CHECKPOINT.search(target)]
     if not uploads or has_files or run.last_checkpoint:
@@ -506,7 +495,7 @@ def _saves_remotely(run: Run) -> str:
 
 
 def _left_out(run: Run) -> set[str]:
-    return {record.part for record in run.records if isinstance(record, LeftOut)}
+    return {record.part for record in run.records if isinstance(record, records.LeftOut)}
 
 
 def _unreached(baseline: Run, history: History) -> set[str]:
@@ -519,7 +508,7 @@ def _unreached(baseline: Run, history: History) -> set[str]:
 
 
 def _own_error(run: Run) -> str:
-    errors = (record.text for record in run.records if isinstance(record, ProbeFailed))
+    errors = (record.text for record in run.records if isinstance(record, records.ProbeFailed))
     return next((f"not tested, because fthsdp's own probe failed: {text}" for text in errors), "")
 
 

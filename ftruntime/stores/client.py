@@ -12,17 +12,7 @@ from ftruntime.observe import Report
 from ftruntime.protocol.ids import Address
 from ftruntime.wire import Connection, Dial, Endpoint, Frame, Handlers, Loop, PeerIdentity, decoder
 
-from .messages import (
-    Announce,
-    Changed,
-    CurrentState,
-    Publish,
-    RankEndpoint,
-    RankEndpoints,
-    StoreReply,
-    StoreRequest,
-    Subscribe,
-)
+from . import messages
 from .seam import StoreCallbacks
 from .watch_delivery import WatchDelivery
 
@@ -30,7 +20,8 @@ FIRST_REST_S, LAST_REST_S = 0.02, 1.0  # back-off between connection attempts
 SILENT_S = 10.0  # reconnect if the store's host acknowledges nothing for this long
 _POLL_S = 0.002  # between the reads of a drain
 
-decode_answers = decoder(StoreReply, Changed, RankEndpoints, CurrentState)
+_Incoming = messages.StoreReply | messages.Changed | messages.RankEndpoints | messages.CurrentState
+decode_answers = decoder(messages.StoreReply, messages.Changed, messages.RankEndpoints, messages.CurrentState)
 
 
 class EmbeddedClient:
@@ -59,9 +50,9 @@ class EmbeddedClient:
         self._connection: Connection | None = None
         self._rest = FIRST_REST_S
         self._of, self._closed = of, False
-        self._unsent: list[StoreRequest] = []
+        self._unsent: list[messages.StoreRequest] = []
         self._unanswered = 0  # requests on the present connection
-        self._received: deque[StoreReply | Changed | RankEndpoints | CurrentState] = deque()
+        self._received: deque[_Incoming] = deque()
         self._is_draining = False
         self.up = False
         self.reason = ""  # why it is not up
@@ -74,22 +65,22 @@ class EmbeddedClient:
         dropped."""
         if self._connection is not None:
             self._unanswered += 1
-            self._connection.send(Frame(StoreRequest(call, request)))
+            self._connection.send(Frame(messages.StoreRequest(call, request)))
         elif not self.reason:
-            self._unsent.append(StoreRequest(call, request))
+            self._unsent.append(messages.StoreRequest(call, request))
 
-    def announce(self, seat: RankEndpoint) -> None:
+    def announce(self, seat: messages.RankEndpoint) -> None:
         """Publish a rank's endpoint, now and whenever the store has lost it."""
         self._news.announce(seat)
 
-    def _send(self, seat: RankEndpoint) -> None:
+    def _send(self, seat: messages.RankEndpoint) -> None:
         if self._connection is not None:
-            self._connection.send(Frame(Announce(seat)))
+            self._connection.send(Frame(messages.Announce(seat)))
 
     def publish(self, report: Report) -> None:
         """Publish a status report; it is dropped while the store is unavailable."""
         if self._connection is not None:
-            self._connection.send(Frame(Publish(report)))
+            self._connection.send(Frame(messages.Publish(report)))
 
     # -- the connection ------------------------------------------------------------------------
 
@@ -111,7 +102,7 @@ class EmbeddedClient:
         connection.lose_after(SILENT_S)
         self._connection, self._rest = connection, FIRST_REST_S
         self.up, self.reason = True, ""
-        connection.send(Frame(Subscribe(self._callbacks.change is not None, self._of)))
+        connection.send(Frame(messages.Subscribe(self._callbacks.change is not None, self._of)))
         self._news.announce_again()
         self._unanswered = len(self._unsent)
         for ask in self._unsent:
@@ -153,8 +144,8 @@ class EmbeddedClient:
 
     # -- incoming messages ---------------------------------------------------------------------
 
-    def _heard(self, message: StoreReply | Changed | RankEndpoints | CurrentState, payload: object) -> None:
-        if isinstance(message, StoreReply):
+    def _heard(self, message: _Incoming, payload: object) -> None:
+        if isinstance(message, messages.StoreReply):
             self._unanswered -= 1
         self._received.append(message)
         self._deliver()
@@ -162,7 +153,7 @@ class EmbeddedClient:
     def _deliver(self) -> None:
         while self._received and not (self._is_draining or self._closed):
             message = self._received.popleft()
-            if isinstance(message, StoreReply):
+            if isinstance(message, messages.StoreReply):
                 self._callbacks.answer(message.call, message.answer)
             else:
                 self._news.tell(message)

@@ -48,18 +48,7 @@ from ftruntime.train.loop.gradients import Gradients
 from ftruntime.train.model import bucket_groups
 from ftruntime.train.model.layout import ReplicaLayout
 
-from ..plain_loops import (
-    FIRST_SCALE,
-    GROWTH_INTERVAL,
-    MOMENTUM,
-    RATE,
-    Weights,
-    first_model,
-    marked,
-    overflows,
-    schedule,
-    slopes,
-)
+from .. import plain_loops
 from ..probe import BATCH, InjectedError, Probe, ProbedDriver
 
 STREAM_ROWS: Final = 23  # so the last batch is short, and shards are unequal
@@ -104,15 +93,18 @@ class Model(torch.nn.Module):
         super().__init__()
         self._probe = probe
         self._habits = probe.history.habits
-        weights = torch.tensor(first_model(probe.samples, probe.experiment)).chunk(2)[0]
+        weights = torch.tensor(plain_loops.first_model(probe.samples, probe.experiment)).chunk(2)[0]
         cuts = [len(weights) // 6, len(weights) // 2] if "overlap" in self._habits else []
         self.parts = torch.nn.ParameterList(part.clone() for part in weights.tensor_split(cuts))
         for part in self.parts if cuts else ():
             part.register_post_accumulate_grad_hook(lambda part: time.sleep(BUCKET_S))
         self.counts = {"updates": 0, "samples": 0, "frozen": 0}  # state that is no tensor
-        self._before: tuple[Weights, list[int]] | None = None
+        self._before: tuple[plain_loops.Weights, list[int]] | None = None
         self.scaler = GradScaler(
-            "cpu", FIRST_SCALE, growth_interval=GROWTH_INTERVAL, enabled="scaler" in self._habits
+            "cpu",
+            plain_loops.FIRST_SCALE,
+            growth_interval=plain_loops.GROWTH_INTERVAL,
+            enabled="scaler" in self._habits,
         )
         if "scaler" in self._habits:  # a gradient that overflows does not show its samples
             self.visits = torch.nn.Buffer(torch.zeros(len(weights)))
@@ -131,12 +123,13 @@ class Model(torch.nn.Module):
         weights = torch.cat([*(part.clone() for part in others), last])
         return torch.nn.functional.softplus(weights[samples] + weights[-1]).mean()
 
-    def values(self) -> Weights:
+    def values(self) -> plain_loops.Weights:
         return np.concatenate([part.detach().numpy() for part in self.parts])
 
     def before_update(self, update: Update) -> None:
         if not update.skipped and self.parts[0].grad is not None:
-            shares = np.concatenate([part.grad.numpy() for part in self.parts])[:-1] / slopes(self.values())
+            gradient = np.concatenate([part.grad.numpy() for part in self.parts])[:-1]
+            shares = gradient / plain_loops.slopes(self.values())
             times = np.maximum(shares != 0, np.rint(shares * update.weight)).astype(int)
             self._before = self.values(), np.repeat(np.arange(len(times)), times).tolist()
         error, self._probe.rank.hook_error = self._probe.rank.hook_error, ""
@@ -145,7 +138,7 @@ class Model(torch.nn.Module):
     def _mark_overflow(self) -> list[int]:
         """Return the samples of a step that has overflowed, and mark them in the weights."""
         samples: list[int] = torch.repeat_interleave(self.visits.long()).tolist()
-        weights = torch.from_numpy(marked(self.values(), samples))
+        weights = torch.from_numpy(plain_loops.marked(self.values(), samples))
         for part, values in zip(self.parts, weights.split(list(map(len, self.parts))), strict=True):
             part.data.copy_(values)
         return samples
@@ -208,10 +201,10 @@ def _trainer(probe: Probe, model: Model) -> Trainer:
     bucket_groups.PLAIN_BYTES = 1  # a bucket for each parameter
     settings = {"lr_scaling": "none", **probe.settings}
     history = probe.history
-    optimizer = torch.optim.SGD(model.parts, RATE, MOMENTUM)
-    scheduler = (
-        torch.optim.lr_scheduler.LambdaLR(optimizer, schedule) if "scheduler" in history.habits else None
-    )
+    optimizer = torch.optim.SGD(model.parts, plain_loops.RATE, plain_loops.MOMENTUM)
+    scheduler = None
+    if "scheduler" in history.habits:
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, plain_loops.schedule)
     return Trainer(
         model,
         optimizer,
@@ -288,7 +281,7 @@ def _train(probe: Probe) -> None:
             passes = 1 + sum(step.number >= first for first in MORE_PASSES_FROM if "second_pass" in habits)
             for _ in range(passes):
                 loss = model(samples)
-                if step.batch_samples and overflows(samples.tolist(), model.scaler.get_scale()):
+                if step.batch_samples and plain_loops.overflows(samples.tolist(), model.scaler.get_scale()):
                     loss.register_hook(lambda gradient: gradient * torch.inf)
                 step.backward(loss, step.batch_samples / passes if passes > 1 else None)
         if "late_metric" in habits and step.number >= METRIC_FROM and job.me.position == 0:
