@@ -46,18 +46,16 @@ class LogError(Exception):
 
 
 class EventLog:
-    """Hashes log entries, writes them to ``path`` if given, and keeps the last ``keep`` in ``kept``.
+    """Hashes log entries, and writes them to ``path`` if given.
 
     Call it with each entry, and call ``close`` at the end. Both calls raise LogError if the disk fails.
     Blocks are written in the background, so the error may come a few blocks late.
     """
 
-    def __init__(self, path: Path | None, keep: int = 0) -> None:
+    def __init__(self, path: Path | None) -> None:
         self.path = path
         self.entries = 0
         self.bytes_written = 0
-        self.kept: deque[Entry] = deque(maxlen=keep)
-        self._keep = keep > 0
         self._block: list[bytes] = []
         self._hashes: dict[int, list[bytes]] = {}
         self._sums: Sums = {}
@@ -75,8 +73,6 @@ class EventLog:
             self._hashes[replica] = [digest]  # type: ignore[index]
         block = self._block
         block.append(packed)
-        if self._keep:
-            self.kept.append(entry)
         if len(block) == BLOCK_ENTRIES:
             self._flush()
 

@@ -10,8 +10,8 @@ from emulator.virtual.emulation import Emulation
 from faultinject import loads
 from faultinject import vocabulary as v
 from faultinject.checker import check
-from ftruntime.log.eventlog import EventLog
 
+from .kept_log import KeptLog
 from .whole_job import run
 
 FAULT = '{"schema": 1, "faults": [{"kind": "corrupt_gradient", "rank": [1, 2], "at": 30.0}]}'
@@ -21,7 +21,7 @@ FAULT = '{"schema": 1, "faults": [{"kind": "corrupt_gradient", "rank": [1, 2], "
 def log() -> list[list[object]]:
     """The log of a real run in which rank (1, 2) computes one wrong gradient."""
     settings = RunSettings(replicas=3, ranks_per_replica=4, steps=6)
-    kept = EventLog(None, keep=100_000)
+    kept = KeptLog()
     Emulation(settings, loads(FAULT, settings.shape()), kept).run()
     kept.close()
     return [list(entry) for entry in kept.kept]

@@ -30,8 +30,8 @@ def _blocks(path):
     return found
 
 
-def _log(entries, path=None, keep=0):
-    log = EventLog(path, keep)
+def _log(entries, path=None):
+    log = EventLog(path)
     for entry in entries:
         log(entry)
     log.close()
@@ -53,9 +53,8 @@ def test_blocks_are_bounded(tmp_path, monkeypatch):
     assert log.trace_hash == _log(ENTRIES).trace_hash, "blocks do not enter the hash"
 
 
-def test_a_log_without_a_path_keeps_the_last_entries_only():
-    log = _log(ENTRIES, keep=2)
-    assert list(log.kept) == ENTRIES[-2:]
+def test_a_log_without_a_path_counts_its_entries_and_writes_nothing():
+    log = _log(ENTRIES)
     assert log.bytes_written == 0 and log.entries == len(ENTRIES)
 
 

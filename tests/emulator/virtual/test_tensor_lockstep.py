@@ -7,11 +7,11 @@ from emulator.virtual.devices.tensor import TensorDevice
 from emulator.virtual.emulation import Emulation
 from faultinject import Phase, Schedule
 from faultinject import vocabulary as v
-from ftruntime.log.eventlog import EventLog
 from ftruntime.protocol.geometry import geometry
 from tests.tools.device_suite.ring import run_ring
 
 from .devices import BUCKETS, shared
+from .kept_log import KeptLog
 from .whole_job import settings_of
 
 ROOT = "0" * 32
@@ -34,7 +34,7 @@ def run(way, faults=(), **changes):
     named = {"faults": "table", "mtbf_minutes": 1.0} if faults == "table" else {}
     settings = settings_of(fidelity="tensor", **{"bucket_mib": 1, **changes, **named})
     chosen = settings.load_faults() if named else Schedule(job=settings.shape(), faults=tuple(faults))
-    log = EventLog(None, keep=100_000)
+    log = KeptLog()
     job = Emulation(settings, chosen, log)
     way(job)
     job.run()

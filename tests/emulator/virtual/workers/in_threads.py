@@ -39,7 +39,7 @@ class Worker(threading.Thread):
     def __init__(self, settings: RunSettings, faults: Any, wire: ThreadWire) -> None:
         super().__init__(daemon=True)
         self.wire = wire
-        self.log = EventLog(None, keep=1_000_000)
+        self.log = EventLog(None)
         parted = split(settings.ranks_per_replica, settings.fan_out, wire.workers)
         self.windows = Windows(wire, parted)  # type: ignore[arg-type]
         self.job = Emulation(settings, faults(), self.log, crossing=self.windows)
