@@ -31,14 +31,10 @@ def fits_budget(faults: Iterable[AnyFault], shape: JobShape) -> bool:
     """
     faults = tuple(faults)
     outages = [_outage_of(fault, faults, shape) for fault in faults if _put_out(fault, shape)]
-    donors = sum(
-        isinstance(fault, v.DonorLost) for fault in faults
-    )  # that die, whoever they are, at any time
+    donors = sum(isinstance(fault, v.DonorLost) for fault in faults)  # any replicas, which die at any time
     # The number out is largest at the beginning of some outage.
-    if (
-        max((len(_out_at(outage.span[0], outages)) for outage in outages), default=0) + donors
-        > shape.replicas - shape.min_replicas
-    ):
+    most_out = max((len(_out_at(outage.span[0], outages)) for outage in outages), default=0)
+    if most_out + donors > shape.replicas - shape.min_replicas:
         return False
     lossy = [fault for fault in faults if isinstance(fault, v.StoreEmpty | v.StoreRestoredOld)]
     losses = [_span(fault, RECOVERY_SECONDS) for fault in lossy]

@@ -350,10 +350,8 @@ class CrashTest:
                     total = "" if first else f" of {len(cases)}"
                     self._say(f"case {number}{total}: {outcome.describe()}: {self._count(outcome)}")
                     if (known := failed.get(outcome.symptoms)) is None and outcome.aspects and not first:
-                        for line in (
-                            *outcome.verdict.findings,
-                            f"replay: {self.replay_command(outcome.case)}",
-                        ):
+                        replay = f"replay: {self.replay_command(outcome.case)}"
+                        for line in (*outcome.verdict.findings, replay):
                             self._say(f"  {line}")
                     alike[outcome.symptoms].append(outcome.describe())
                     if outcome.aspects and (known is None or len(outcome.case) < len(known.case)):

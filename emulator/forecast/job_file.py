@@ -276,10 +276,8 @@ def _complaints(job: PlannedJob) -> Iterator[tuple[str, str]]:
             yield f"runtime.timeouts.{key}", f"{value:g} does not fit; write seconds, more than 0"
     for key in ("mtbf_minutes", "weibull_shape", "bursts", "offenders", "per_component"):
         if job.failures.trace and getattr(job.failures, key):
-            yield (
-                f"failures.{key}",
-                "contradicts failures.trace, which says how often failures come; keep one",
-            )
+            what = "contradicts failures.trace, which says how often failures come"
+            yield f"failures.{key}", f"{what}; keep one"
     yield from _layout_complaints(job)
     if job.shrinks:
         yield from _shrink_complaints(job)

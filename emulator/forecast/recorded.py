@@ -206,9 +206,8 @@ def replayed(
     """
     rng = Random(f"faultinject/recorded/effects/{seed}")
     hosts = -(-shape.ranks_per_replica // gpus_per_host)
-    for at, (replica, host), event in placed(
-        events, shape.replicas, hosts, seed=seed, begin=begin, scale=scale
-    ):
+    failures = placed(events, shape.replicas, hosts, seed=seed, begin=begin, scale=scale)
+    for at, (replica, host), event in failures:
         gpus = range(shape.ranks_per_replica)[host * gpus_per_host : (host + 1) * gpus_per_host]
         out_seconds = 0.0 if repair_seconds is None else event.out_seconds(repair_seconds)
         yield _faults(event, at, replica, gpus, out_seconds, rng)

@@ -18,6 +18,7 @@ from ftruntime.system.formats import refusal_of_json
 from ..cli import to_write
 
 NEVER_RUN = "no campaign is recorded in {}: how often each point is reached is not known"
+OUT_HELP = "File to write.  [default: standard output]"
 
 
 @click.group()
@@ -120,12 +121,7 @@ def _reached(campaign: Path) -> dict[str, int] | None:
 @click.option(
     "--offender-share", type=float, default=0.5, show_default=True, help="The offenders' share of failures."
 )
-@click.option(
-    "--out",
-    type=click.Path(path_type=Path),
-    callback=to_write,
-    help="File to write.  [default: standard output]",
-)
+@click.option("--out", type=click.Path(path_type=Path), callback=to_write, help=OUT_HELP)
 def draw_schedule(hours: float, seed: int, mtbf_minutes: float | None, out: Path | None, **more: Any) -> None:
     """Generate a random schedule of faults: the published causes, at exponential or Weibull times.
 

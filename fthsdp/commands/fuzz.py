@@ -31,6 +31,7 @@ MINUTES = 1.0
 SHRUNK = 10  # failures that are shrunk: those of one campaign often share a bug
 UNFINISHED = b"{}\n"  # marks the folder as a campaign's until the report is written
 OUT_HELP = "Folder for the report and the failures; one that is there must be empty or a campaign's."
+REPLAY_HELP = "Run the case of this file again, and no other."
 
 
 @click.command(context_settings={"show_default": True})
@@ -40,12 +41,7 @@ OUT_HELP = "Folder for the report and the failures; one that is there must be em
 @click.option("--engine", type=click.Choice(ENGINES), default=LOCAL, help="Where they run.")
 @click.option("--seed", type=int, default=0, help="The same seed gives the same cases.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("fuzz"), help=OUT_HELP)
-@click.option(
-    "--replay",
-    "again",
-    type=click.Path(path_type=Path),
-    help="Run the case of this file again, and no other.",
-)
+@click.option("--replay", "again", type=click.Path(path_type=Path), help=REPLAY_HELP)
 @click.option("--json", "as_json", is_flag=True, help="One JSON object on standard output, and nothing else.")
 @click.option("-q", "--quiet", is_flag=True, help="No progress.")
 @click.option("--simulator", is_flag=True, help="Run the whole runtime, under a virtual operating system.")

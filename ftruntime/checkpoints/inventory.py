@@ -220,9 +220,8 @@ def _entry(path: Path) -> Entry | None:
     """Describe the checkpoint at ``path``, or return None if a running job has just deleted it."""
     try:
         folder = catalogue.files_of(path)
-        sizes = {
-            name: size for name, size in catalogue.sizes_in(folder).items() if name != catalogue.WITHDRAWN
-        }
+        found = catalogue.sizes_in(folder)
+        sizes = {name: size for name, size in found.items() if name != catalogue.WITHDRAWN}
         written_last = catalogue.RECORDED, catalogue.NUMBER
         dated = [name for name in written_last if name in sizes] or list(sizes)
         written = (folder / dated[0]).stat().st_mtime if dated else 0.0

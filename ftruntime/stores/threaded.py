@@ -115,8 +115,7 @@ class ThreadedClient:
         try:
             work()
         except Exception as error:
-            failure = error
-            self._loop.call(lambda: _fail(failure))
+            self._loop.call(partial(_fail, error))
 
     # -- the request thread --------------------------------------------------------------------
 

@@ -109,9 +109,8 @@ def outages(rows: Sequence[HostFailure]) -> Paired:
                 failures.append(row)
         elif place is not None:
             if row.states == (IN_SERVICE,) or failures[place].repair_seconds is None:
-                failures[place] = replace(
-                    failures[place], repair_seconds=row.seconds - failures[place].seconds
-                )
+                out_seconds = row.seconds - failures[place].seconds
+                failures[place] = replace(failures[place], repair_seconds=out_seconds)
             if row.states == (IN_SERVICE,):
                 del newest[row.host]
     for place in newest.values():

@@ -8,6 +8,7 @@ import os
 import shutil
 import stat
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from functools import lru_cache
 from typing import Any, Final
 
@@ -211,7 +212,7 @@ class _DirEntry:
         return _status(self._inode)
 
 
-class _Listing(Iterator[_DirEntry]):
+class _Listing(Iterator[_DirEntry], AbstractContextManager["_Listing"]):
     def __init__(self, folder: Any) -> None:
         self._entries = [_DirEntry(folder, name) for name in _listdir(_absolute(folder))]
 
@@ -219,9 +220,6 @@ class _Listing(Iterator[_DirEntry]):
         if not self._entries:
             raise StopIteration
         return self._entries.pop()
-
-    def __enter__(self) -> _Listing:
-        return self
 
     def __exit__(self, *exception: object) -> None:
         self._entries = []

@@ -147,9 +147,7 @@ def _new_folder(seed: int) -> Path:
     name = f"{time.strftime('%Y%m%d-%H%M%S')}-seed{seed}"
     for number in range(1, MOST_NAMES):
         path = RUNS / (name if number == 1 else f"{name}-{number}")
-        try:
+        with contextlib.suppress(FileExistsError):
             path.mkdir(parents=True)
-        except FileExistsError:
-            continue
-        return path
+            return path
     raise ConfigError(f"{RUNS}/{name} exists {MOST_NAMES} times over; choose a --run-dir")

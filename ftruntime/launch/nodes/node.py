@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ftruntime import wire
 from ftruntime.driver.process import AGAIN
 from ftruntime.health.failure_record import JOB_REFUSED, FailureRecord
 from ftruntime.health.heartbeat import Vitals
@@ -42,17 +43,6 @@ from ftruntime.observe._uncheckable import copy_loss
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.ids import Position
 from ftruntime.system.file_limit import raise_file_limit
-from ftruntime.wire import (
-    Connection,
-    Dial,
-    Endpoint,
-    Frame,
-    Handlers,
-    Loop,
-    PeerIdentity,
-    checked_token,
-    decoder,
-)
 from ftruntime.wire.gate import Sponsor
 from ftruntime.wire.handshake import is_refusal
 from ftruntime.wire.interface import local_address
@@ -66,7 +56,7 @@ REPEAT_S: Final = 10.0  # interval between messages about an unreachable launche
 CHECK_S: Final = 30.0  # interval between the checks of an idle host
 SUCCESSOR_S: Final = 5.0  # interval between looks for a later launcher under the same name
 DIALS_PER_S: Final = 50  # for that, by all nodes without a leader; a leader makes its whole replica save
-_decode = decoder(NodeOrder, CopyCaches, JobOver)
+_decode = wire.decoder(NodeOrder, CopyCaches, JobOver)
 
 
 class Site(NamedTuple):
@@ -90,8 +80,8 @@ class Node:
 
     def __init__(
         self,
-        loop: Loop,
-        launcher: Endpoint,
+        loop: wire.Loop,
+        launcher: wire.Endpoint,
         token: str,
         job: str,
         command: Sequence[str],
@@ -111,20 +101,20 @@ class Node:
         gpu_cores()  # asks nvidia-smi now, which takes too long for the loop
         self._gpus = visible_gpus()
         raise_file_limit()  # a meeting point takes three descriptors for each client
-        self._key = checked_token(token)
+        self._key = wire.checked_token(token)
         self._loop = loop
         self._launcher = launcher
         self._token = token
         self._command = command
-        self._who = PeerIdentity("node", job)
+        self._who = wire.PeerIdentity("node", job)
         self._warm = WarmRanks(loop, command, start_rank or starter_of(line))
         self._address = local_address(interface) if interface else ""
         self._hang_s = hang_seconds()
         self._notice_s = notice_seconds()
         self.name = f"{host or socket.gethostname()}/{os.getpid()}/{secrets.token_hex(2)}"
         self.status = 1
-        self._connection: Connection | None = None
-        self._term = PeerIdentity("launcher", job)  # the launcher that it has followed last
+        self._connection: wire.Connection | None = None
+        self._term = wire.PeerIdentity("launcher", job)  # the launcher that it has followed last
         self._own_folder: str | None = None  # known from that launcher's first order on; "" if it has none
         self._contact_at = self._warn_at = self._reported_at = loop.now()
         self._meeting: MeetingPoint | None = None  # the TCPStore of the present assignment
@@ -198,9 +188,11 @@ class Node:
     # -- the launcher --------------------------------------------------------------------------
 
     def _dial(self) -> None:
-        Dial(self._loop, self._launcher, self._key, self._who, _decode, self._connected, self._disconnected)
+        wire.Dial(
+            self._loop, self._launcher, self._key, self._who, _decode, self._connected, self._disconnected
+        )
 
-    def _connected(self, connection: Connection, who: PeerIdentity) -> Handlers | None:
+    def _connected(self, connection: wire.Connection, who: wire.PeerIdentity) -> wire.Handlers | None:
         if who.kind != "launcher":
             raise ConfigError(f"{self._launcher} is a {who.kind}: name the --port of fthsdp launch")
         if who.lane == self._term.lane and who.life < self._term.life:
@@ -219,9 +211,9 @@ class Node:
             self._caches = CompileCaches(self._loop, self._address, self._key, self._who, cache_folders())
         inform(f"node {self.name} at {self._address} has joined the launcher at {self._launcher}")
         self._report()
-        return Handlers(self._received, self._disconnected)
+        return wire.Handlers(self._received, self._disconnected)
 
-    def _begin_term(self, launcher: PeerIdentity) -> None:
+    def _begin_term(self, launcher: wire.PeerIdentity) -> None:
         """Forget the last launcher's orders. Its ranks save, until the new one gives its first order."""
         if self._alive and not self._leaving:
             say(f"a new launcher has taken over the job, so the ranks of node {self.name} save and exit")
@@ -229,7 +221,7 @@ class Node:
         self._term = launcher
         self._order = self._assignment = self._own_folder = None
 
-    def _look_for_successor(self, present: Connection) -> None:
+    def _look_for_successor(self, present: wire.Connection) -> None:
         """Dial the launcher's name again. A launcher that is frozen keeps its ``present`` connection open,
         although the name may lead to its successor by now."""
         if self._connection is not present:
@@ -242,7 +234,7 @@ class Node:
                 max(SUCCESSOR_S, nodes / DIALS_PER_S), partial(self._look_for_successor, present)
             )
 
-        def met(connection: Connection, who: PeerIdentity) -> None:
+        def met(connection: wire.Connection, who: wire.PeerIdentity) -> None:
             connection.close()
             is_later = who.lane == self._term.lane and who.life > self._term.life
             is_saving = bool(self._alive and self._order and self._order.action != "run")
@@ -251,7 +243,7 @@ class Node:
             else:
                 again()
 
-        Dial(self._loop, self._launcher, self._key, self._who, _decode, met, again)
+        wire.Dial(self._loop, self._launcher, self._key, self._who, _decode, met, again)
 
     def _disconnected(self, reason: str) -> None:
         now = self._loop.now()
@@ -273,15 +265,15 @@ class Node:
 
     def _dial_next_port(self) -> None:
         """Look for a launcher that has left the named port to its ranks, as their --master-port."""
-        at = Endpoint(self._launcher.host, self._launcher.port + 1)
+        at = wire.Endpoint(self._launcher.host, self._launcher.port + 1)
 
-        def connected(connection: Connection, who: PeerIdentity) -> None:
+        def connected(connection: wire.Connection, who: wire.PeerIdentity) -> None:
             connection.close()
             if who.kind == "launcher":
                 self._launcher = at
             self._dial()
 
-        Dial(self._loop, at, self._key, self._who, _decode, connected, lambda reason: self._dial())
+        wire.Dial(self._loop, at, self._key, self._who, _decode, connected, lambda reason: self._dial())
 
     def _patience_s(self) -> float:
         """Return how long this node waits for its launcher while it has no ranks."""
@@ -320,9 +312,10 @@ class Node:
         # The check and the warm process come before the ranks, and have time limits of their own.
         is_preparing = self._order is not None and self._order.assignment != self._assignment
         cleanup = self._vitals.cleanup if pids else None  # a node without living ranks polls no more
+        named = wire.Endpoint(self._address, self._master_port) if self._master_port else None
         report = NodeReport(
             self.name,
-            Endpoint(self._address, self._master_port) if self._master_port else self._next_meeting.endpoint,
+            self._next_meeting.endpoint if named is None else named,
             self._assignment,
             pids,
             tuple(self._exits),
@@ -339,7 +332,7 @@ class Node:
             gpus=self._gpus,
             config=read_config(self._own_folder) if self._own_folder and self._has_started_leader() else b"",
         )
-        self._connection.send(Frame(report))
+        self._connection.send(wire.Frame(report))
         self._reported_at = self._loop.now()
 
     def _has_started_leader(self) -> bool:
@@ -429,7 +422,9 @@ class Node:
         A store on the launcher's host is addressed by the launcher's host name, so that ranks still find it
         when the launcher moves to another address.
         """
-        store = str(Endpoint(self._launcher.host, order.store_port)) if order.store_port else order.job.store
+        store = order.job.store
+        if order.store_port:
+            store = str(wire.Endpoint(self._launcher.host, order.store_port))
         if order.store_port and self._term.lane:
             store += f"/{order.job.job_id}"
         folder, line = self._own_folder or order.job.folder, self._line or order.job.torchrun
