@@ -8,7 +8,16 @@ from typing import Any, Final
 
 import torch
 
-from ftruntime import train
+from ftruntime.train import (
+    ConfigError,
+    Job,
+    Trainer,
+    Update,
+    final_refusals,
+    init_replica_group,
+    job_size,
+    local_device,
+)
 
 from ._tracker_errors import TrackerErrors
 from .versions import refuse
@@ -19,18 +28,18 @@ BUFFERS: Final = {"*tokens_per_expert*": "sum", "*rope.cache": "local"}
 def init_group(comm: Any) -> None:
     """Create the replica's process group, which torchtitan then uses instead of making one."""
     torch.autograd.set_multithreading_enabled(False)  # as torchtitan does when it makes the group itself
-    train.init_replica_group(train.local_device(), timedelta(seconds=comm.init_timeout_seconds))
+    init_replica_group(local_device(), timedelta(seconds=comm.init_timeout_seconds))
 
 
-@train.final_refusals()
+@final_refusals()
 def accumulation(setting: str, size: int, passes: int) -> int:
     """Return one replica's share of the gradient accumulation ``passes`` that torchtitan derives from the
     global batch ``size``. Raises ConfigError, naming ``setting``, if they do not divide evenly."""
     if size <= 0:  # torchtitan's default, which is one microbatch for each rank
         return 1
-    replicas = train.job_size().replicas
+    replicas = job_size().replicas
     if passes % replicas:
-        raise train.ConfigError(
+        raise ConfigError(
             f"{setting} is {size}: make it a multiple of {size // passes * replicas}, which is one "
             f"microbatch for each data-parallel rank of {replicas} replicas"
         )
@@ -46,26 +55,24 @@ def graphs_setting(config: Any) -> str:
 def check_common(config: Any, stock: type) -> None:
     """Raise ConfigError for a setting that cannot work. ``stock`` is torchtitan's own trainer class."""
     if config._owner is not stock:
-        raise train.ConfigError(
-            f"{config._owner.__name__} has its own training step: choose a language model"
-        )
+        raise ConfigError(f"{config._owner.__name__} has its own training step: choose a language model")
     if not getattr(config.training, setting := graphs_setting(config)):
-        raise train.ConfigError(f"a replayed CUDA graph skips gradient hooks: set training.{setting}")
+        raise ConfigError(f"a replayed CUDA graph skips gradient hooks: set training.{setting}")
     for table, name in (("training", "enable_cpu_offload"), ("parallelism", "fsdp_enable_cpu_offloading")):
         if getattr(getattr(config, table), name, False):  # 0.5 has the second
-            raise train.ConfigError(f"{table}.{name} is not supported: leave it out")
+            raise ConfigError(f"{table}.{name} is not supported: leave it out")
 
 
-@train.final_refusals()
+@final_refusals()
 def refuse_resumed(step: int) -> None:
     if step:
-        raise train.ConfigError(
+        raise ConfigError(
             f"torchtitan's checkpoint of step {step} has no data positions for these replicas: load only its "
             "model, with initial_load_path and a new output folder"
         )
 
 
-def log(metrics: Any, update: train.Update, errors: TrackerErrors, flops: int = 0) -> bool:
+def log(metrics: Any, update: Update, errors: TrackerErrors, flops: int = 0) -> bool:
     """Log the loss and the gradient norm of all replicas, and this rank's throughput, if an entry is due.
 
     Returns whether it logged. A replica that is catching up logs nothing. 0.5 needs the ``flops`` since the
@@ -95,11 +102,11 @@ def check_export(checkpointer: Any) -> None:
 
 def output_of(folder: str) -> str:
     """Return the user's output ``folder``, or in a dry run the folder that takes its place."""
-    scratch = train.Job.execution.scratch
+    scratch = Job.execution.scratch
     return folder if scratch is None or Path(folder).is_relative_to(scratch) else str(scratch)
 
 
-def export(job: train.Trainer, checkpointer: Any, output_folder: str) -> None:
+def export(job: Trainer, checkpointer: Any, output_folder: str) -> None:
     """In the main replica, save the model as torchtitan does after its last step.
 
     The model goes to the subfolder ``final``. If it were in the folder of checkpoints, a restarted torchtitan
@@ -107,7 +114,7 @@ def export(job: train.Trainer, checkpointer: Any, output_folder: str) -> None:
     """
     if job.in_main_replica:
         checkpointer.folder = os.path.join(output_of(output_folder), "final")
-        if train.Job.execution.scratch is not None:  # a dry run writes no files that could be consolidated
+        if Job.execution.scratch is not None:  # a dry run writes no files that could be consolidated
             checkpointer.last_save_in_hf = False
         checkpointer.last_save_model_only = True  # torchtitan's own loader has not moved
         if hasattr(checkpointer, "_create_last_step_id"):  # 0.5 would add a subfolder of its own
