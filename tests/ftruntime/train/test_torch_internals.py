@@ -16,6 +16,7 @@ SOURCES = {file: file.read_text() for file in RUNTIME.rglob("*.py")}
 BY_NAME = ("getattr", "hasattr")
 OF_OTHERS = {"_asdict", "_bindings", "_distributed", "_exit", "_fields", "_indices", "_replace"}
 OF_OTHERS |= {"_getframe", "_inheriting", "_run_module_as_main"}  # of Python
+OF_OTHERS |= {"_SimpleCData", "_callmethod", "_wrapper"}  # of its ctypes and multiprocessing
 OF_OTHERS |= {"_ex_iterable", "_starting_state_dict"}  # of datasets
 OF_OTHERS |= {"_datasets"}  # of litdata; those below are of mosaicml-streaming
 OF_OTHERS |= {"_next_epoch", "_parallel_rank_world", "_shared_barrier", "_shm_prefix_int"}
