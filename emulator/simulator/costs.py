@@ -74,6 +74,11 @@ class Cost(NamedTuple):
 
 
 # Retransmissions and retries back off, so they can notice the end of an outage twice as late.
+LAUNCH: Final = Cost("a launch", 0, 5, 5, waits=1)
+RELAUNCH: Final = Cost("a later launch on nodes", 5, 15, 15, waits=1)
+TAKEOVER: Final = Cost(
+    "a new launcher has only the checkpoints in the object store", 5, 50, 50, Loss.NONE_IF_SAVED, waits=1
+)
 KILL: Final = Cost("a rank is killed", 1, 2, 2, Loss.UNSAVED, restarts=True)
 ERROR: Final = Cost("an exception", 1, 3, 3, Loss.NONE_IF_SAVED, restarts=True)
 BLOCKED_EXIT: Final = ERROR._replace(
@@ -81,15 +86,12 @@ BLOCKED_EXIT: Final = ERROR._replace(
 )
 PREEMPTION: Final = Cost("preemption or drain", 1, 5, 5, Loss.NONE_IF_SAVED, restarts=True, waits=1)
 HANG: Final = Cost("a rank hangs", SILENT_STALL_S, 90, 90, Loss.NONE_IF_SAVED, restarts=True, is_silent=True)
-LOST_HOST: Final = Cost(
-    "a host is lost", SILENT_STALL_S, 35, 135, Loss.UNSAVED, restarts=True, is_silent=True, waits=1
-)
-WAIT: Final = HANG._replace(
-    fault="the script waits in silence, as for its data", wait_s=30, alone_s=30, waits=1
-)
 FREEZE: Final = HANG._replace(fault="a signal stops a rank", loss=Loss.UNSAVED)
 BLOCKING_HANG: Final = FREEZE._replace(
     fault="a rank hangs with the GIL, or in an update or its hook", alone_s=630
+)
+WAIT: Final = HANG._replace(
+    fault="the script waits in silence, as for its data", wait_s=30, alone_s=30, waits=1
 )
 UNTIMED_HANG: Final = Cost(
     "a hang or freeze outside the measured steps",
@@ -99,6 +101,9 @@ UNTIMED_HANG: Final = Cost(
     Loss.AS_ABOVE,
     restarts=True,
     is_silent=True,
+)
+LOST_HOST: Final = Cost(
+    "a host is lost", SILENT_STALL_S, 35, 135, Loss.UNSAVED, restarts=True, is_silent=True, waits=1
 )
 CUT_OFF: Final = Cost(
     "one replica loses the network", SILENT_STALL_S, 15, 15, restarts=True, is_silent=True, waits=2
@@ -113,13 +118,33 @@ PAUSE: Final = Cost("`job.pause()`", 1, 1, 1, waits=1)
 SHARDED_PAUSE: Final = PAUSE._replace(fault="the same with `Sharded` data and a constant batch", stalls=1)
 ROLLBACK: Final = Cost("`tell go-back`, or a damaged checkpoint", 0, 15, 15, Loss.GIVEN_UP)
 UNHEARD_EXIT: Final = Cost("a replica exits without the store's knowledge", 0, 120, 120)
-LAUNCH: Final = Cost("a launch", 0, 5, 5, waits=1)
-RELAUNCH: Final = Cost("a later launch on nodes", 5, 15, 15, waits=1)
-TAKEOVER: Final = Cost(
-    "a new launcher has only the checkpoints in the object store", 5, 50, 50, Loss.NONE_IF_SAVED, waits=1
-)
 
-TABLE: Final = tuple(row for row in globals().copy().values() if isinstance(row, Cost))  # in this order
+TABLE: Final = (
+    KILL,
+    ERROR,
+    BLOCKED_EXIT,
+    PREEMPTION,
+    HANG,
+    LOST_HOST,
+    WAIT,
+    FREEZE,
+    BLOCKING_HANG,
+    UNTIMED_HANG,
+    CUT_OFF,
+    NETWORK_OUTAGE,
+    DELAY,
+    STORE_OUTAGE,
+    STORE_LOSS,
+    LAUNCHER_OUTAGE,
+    STORAGE_OUTAGE,
+    PAUSE,
+    SHARDED_PAUSE,
+    ROLLBACK,
+    UNHEARD_EXIT,
+    LAUNCH,
+    RELAUNCH,
+    TAKEOVER,
+)
 
 
 def scale(cost: Cost, history: History) -> float:
