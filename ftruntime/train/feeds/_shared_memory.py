@@ -39,7 +39,7 @@ def writes_to_copies(dataset: Any, has_workers: bool) -> Iterator[None]:
     """Give the block copies of what ``dataset`` has in shared memory. Those that it changes stay with this
     process. The others are shared again afterwards, since they may be counters or caches."""
     with ExitStack() as stack:
-        for owner, name, can_copy in _shared_by(dataset) if has_workers else ():
+        for owner, name, can_copy in _shared_among(near_dataset(dataset)) if has_workers else ():
             if can_copy:
                 shared = getattr(owner, name)
                 copy = shared.clone() if is_plain(shared) else copy_of_value(shared, shared)
@@ -52,24 +52,22 @@ def writes_to_copies(dataset: Any, has_workers: bool) -> Iterator[None]:
 def no_shared_writes(dataset: Any, has_workers: bool) -> Iterator[None]:
     """Raise SharedWriteError if the block writes to what ``writes_to_copies`` cannot copy. No worker may run.
     The first epoch often writes the value that is there, so the writes are watched, and not only values."""
-    dataset = dataset if has_workers else None
-    shared = [(getattr(o, name), o, can_copy) for o, name, can_copy in _shared_by(dataset)]
+    near = near_dataset(dataset) if has_workers else []
+    shared = [(getattr(o, name), o, can_copy) for o, name, can_copy in _shared_among(near)]
     fixed = [(value, owner) for value, owner, can_copy in shared if not can_copy]
     copied = {id(value) for value, _, can_copy in shared if can_copy}
     before = [_state_of(*one) for one in fixed]
-    arrays = [one for one in _attributes_near(dataset) if _is_shared_array(one[2])]
+    arrays = _shared_arrays(near)
     with ExitStack() as stack:
         for owner, name, array in arrays:
             view = array.view()
             view.flags.writeable = False
             object.__setattr__(owner, name, view)
             stack.callback(_restore_array, owner, name, array, view)
-        for value in (
-            one for one in near_dataset(dataset) if _is_shared_value(one) and id(one) not in copied
-        ):
+        for value in (one for one in near if _is_shared_value(one) and id(one) not in copied):
             stack.callback(object.__setattr__, value, "__class__", kind := type(value))
             value.__class__ = type(kind.__name__, (kind,), {"__setattr__": _refuse, "__setitem__": _refuse})
-        for proxy in (one for one in near_dataset(dataset) if issubclass(type(one), BaseProxy)):
+        for proxy in (one for one in near if issubclass(type(one), BaseProxy)):
             vars(proxy)["_callmethod"] = partial(_call_reading, proxy)
             stack.callback(vars(proxy).pop, "_callmethod")
         try:
@@ -95,11 +93,13 @@ def _state_of(value: Any, owner: Any) -> object:
     return owner._version if is_plain(owner) else memory[:: len(memory) // 1000 + 1].tobytes()
 
 
-def _is_shared_array(value: Any) -> bool:
-    if not issubclass(type(value), np.ndarray) or value.flags.owndata or not value.flags.writeable:
-        return False
-    spans = re.findall(rb"(?m)^(\w+)-(\w+) rw.s", Path("/proc/self/maps").read_bytes())
-    return any(int(first, 16) <= value.ctypes.data < int(end, 16) for first, end in spans)
+def _shared_arrays(near: list[Any]) -> list[tuple[Any, str, Any]]:
+    """Return the attributes of ``near`` that are writable NumPy arrays in a shared mapping."""
+    arrays = [one for one in _attributes_of(near) if issubclass(type(one[2]), np.ndarray)]
+    views = [one for one in arrays if one[2].flags.writeable and not one[2].flags.owndata]
+    maps = Path("/proc/self/maps").read_bytes() if views else b""
+    spans = [range(int(a, 16), int(b, 16)) for a, b in re.findall(rb"(?m)^(\w+)-(\w+) rw.s", maps)]
+    return [one for one in views if any(one[2].ctypes.data in span for span in spans)]
 
 
 def _restore_array(owner: Any, name: str, array: Any, view: Any) -> None:
@@ -119,11 +119,10 @@ def copy_of_value(shared: Any, content: Any) -> Any:
     return copy
 
 
-def _shared_by(dataset: Any) -> Iterator[tuple[Any, str, bool]]:
-    """Yield the owner and the attribute of each shared value near ``dataset`` or in its module, and whether
-    a copy can take its place. Another view of the same memory would not follow the copy."""
-    near, held = near_dataset(dataset), _attributes_near(dataset)
-    held = [one for one in held if _is_shared_value(one[2])]
+def _shared_among(near: list[Any]) -> Iterator[tuple[Any, str, bool]]:
+    """Yield the owner and the attribute of each shared value among the objects ``near`` a dataset, and
+    whether a copy can take its place. Another view of the same memory would not follow the copy."""
+    held = [one for one in _attributes_of(near) if _is_shared_value(one[2])]
     held += [(t, "data", t) for t in near if is_plain(t) and t.is_shared() and not t.is_inference()]
     views = [_memory_of(value) for _, _, value in held] + [one for one in near if type(one) is np.ndarray]
     for (owner, name, _), own in zip(held, views, strict=False):
@@ -137,8 +136,8 @@ def near_dataset(dataset: Any) -> list[Any]:
     return [*{id(one): one for one in found if not issubclass(type(one), type)}.values()]
 
 
-def _attributes_near(dataset: Any) -> list[tuple[Any, str, Any]]:
-    return [(one, *item) for one in near_dataset(dataset) for item in [*(variables_of(one) or {}).items()]]
+def _attributes_of(near: list[Any]) -> list[tuple[Any, str, Any]]:
+    return [(one, *item) for one in near for item in [*(variables_of(one) or {}).items()]]
 
 
 def _share_again(owner: Any, name: str, shared: Any, before: bytes) -> None:
