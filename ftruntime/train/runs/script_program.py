@@ -347,13 +347,12 @@ def _processor(device: torch.device) -> str:
 def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
     """Return a line of the script's own files whose world size may reach a batch or a rate, or "" if one
     calls ``job_size``. The framework of a ``Job`` shards by that size, so there only arithmetic counts."""
-    own = {file: text for file, text in sources.items() if not file.startswith(FRAMEWORKS)}
-    files: dict[ast.AST, str] = {}
-    for file in own if re.search(rb"(?i)world_size|num_processes", b"".join(own.values())) else ():
-        with contextlib.suppress(SyntaxError):  # it was edited since its import
-            files |= dict.fromkeys(ast.walk(ast.parse(own[file])), file)
-    if any(isinstance(node, ast.Call) and _name_of(node.func).endswith("job_size") for node in files):
+    calls = (node for node, _ in _nodes_in(sources, rb"job_size") if isinstance(node, ast.Call))
+    if any(_name_of(call.func).endswith("job_size") for call in calls):
         return ""
+    if not any(_reads_world_size(node) for node, _ in _nodes_in(sources, rb"(?i)world_size|num_processes")):
+        return ""
+    files = dict(_nodes_in(sources, b""))  # only now, since parsing a large project takes seconds
     parents = {child: node for node in files for child in ast.iter_child_nodes(node)}
     loads = [node for node in files if not isinstance(getattr(node, "ctx", None), ast.Store)]
     followed, harmless = set(), ("mesh", "size") if is_job else ("mesh",)
@@ -387,6 +386,13 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
 
     reads = (node for node in loads if isinstance(node, ast.expr) and _reads_world_size(node))
     return next((f"line {node.lineno} of {files[node]}" for node in reads if escapes(node, "size")), "")
+
+
+def _nodes_in(sources: Mapping[str, bytes], pattern: bytes) -> Iterator[tuple[ast.AST, str]]:
+    for file, text in sources.items():
+        if not file.startswith(FRAMEWORKS) and re.search(pattern, text):
+            with contextlib.suppress(SyntaxError):  # it was edited since its import
+                yield from ((node, file) for node in ast.walk(ast.parse(text)))
 
 
 def _receivers(node: ast.AST, parents: Mapping[ast.AST, ast.AST], through_calls: bool) -> Sequence[ast.AST]:
@@ -424,7 +430,7 @@ def _name_of(node: ast.AST) -> str:
     return getattr(node, "id", "") or getattr(node, "attr", "")
 
 
-def _reads_world_size(node: ast.expr) -> bool:
+def _reads_world_size(node: ast.AST) -> bool:
     if isinstance(node, ast.Call):
         called = _name_of(node.func)
         is_lookup = called in ("get", "getenv") and node.args
