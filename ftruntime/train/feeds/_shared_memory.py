@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import islice
 from multiprocessing.managers import BaseProxy
 from pathlib import Path
 from typing import Any, Final
@@ -24,6 +25,7 @@ from .content import objects_near
 
 VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Array``
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
+_MOST_ITEMS: Final = 256  # of one container, which may hold all samples
 _WRITES: Final = (
     "each epoch writes to {}, so one worker would change the rows of another: assign a new tensor or value "
     "in set_epoch, which each worker calls"
@@ -59,11 +61,11 @@ def no_shared_writes(dataset: Any, has_workers: bool) -> Iterator[None]:
     before = [_state_of(*one) for one in fixed]
     arrays = _shared_arrays(near)
     with ExitStack() as stack:
-        for owner, name, array in arrays:
-            view = array.view()
-            view.flags.writeable = False
-            object.__setattr__(owner, name, view)
-            stack.callback(_restore_array, owner, name, array, view)
+        for holder, key, array in arrays:
+            holder[key] = view = array.toreadonly() if type(array) is memoryview else array.view()
+            if not isinstance(view, memoryview):
+                view.flags.writeable = False
+            stack.callback(_restore_array, holder, array, view)
         for value in (one for one in near if _is_shared_value(one) and id(one) not in copied):
             stack.callback(object.__setattr__, value, "__class__", kind := type(value))
             value.__class__ = type(kind.__name__, (kind,), {"__setattr__": _refuse, "__setitem__": _refuse})
@@ -72,9 +74,9 @@ def no_shared_writes(dataset: Any, has_workers: bool) -> Iterator[None]:
             stack.callback(vars(proxy).pop, "_callmethod")
         try:
             yield
-        except ValueError as error:
+        except (TypeError, ValueError) as error:
             if arrays and not isinstance(error, ConfigError):
-                raise SharedWriteError(_WRITES.format(f"a shared NumPy array ({error})")) from error
+                raise SharedWriteError(_WRITES.format(f"a shared array ({error})")) from error
             raise
     if before != [_state_of(*one) for one in fixed]:
         raise SharedWriteError(_WRITES.format("shared memory that is too large to copy or has other views"))
@@ -93,18 +95,24 @@ def _state_of(value: Any, owner: Any) -> object:
     return owner._version if is_plain(owner) else memory[:: len(memory) // 1000 + 1].tobytes()
 
 
-def _shared_arrays(near: list[Any]) -> list[tuple[Any, str, Any]]:
-    """Return the attributes of ``near`` that are writable NumPy arrays in a shared mapping."""
-    arrays = [one for one in _attributes_of(near) if issubclass(type(one[2]), np.ndarray)]
-    views = [one for one in arrays if one[2].flags.writeable and not one[2].flags.owndata]
+def _shared_arrays(near: list[Any]) -> list[tuple[Any, Any, Any]]:
+    """Return the holder, the key and the value of each writable array or buffer in a shared mapping."""
+    holders = [one if type(one) in (dict, list) else variables_of(one) for one in near]
+    held = [(one, *item) for one in holders if type(one) in (dict, list) for item in _items_of(one)]
+    arrays = [(np.asarray(one[2]), one) for one in held if issubclass(type(one[2]), np.ndarray | memoryview)]
+    views = [(a.ctypes.data, one) for a, one in arrays if a.flags.writeable and not a.flags.owndata]
     maps = Path("/proc/self/maps").read_bytes() if views else b""
     spans = [range(int(a, 16), int(b, 16)) for a, b in re.findall(rb"(?m)^(\w+)-(\w+) rw.s", maps)]
-    return [one for one in views if any(one[2].ctypes.data in span for span in spans)]
+    return [one for address, one in views if any(address in span for span in spans)]
 
 
-def _restore_array(owner: Any, name: str, array: Any, view: Any) -> None:
-    if getattr(owner, name, None) is view:
-        object.__setattr__(owner, name, array)
+def _items_of(holder: Any) -> list[tuple[Any, Any]]:
+    return [*islice(holder.items() if type(holder) is dict else enumerate(holder), _MOST_ITEMS)]
+
+
+def _restore_array(holder: Any, array: Any, view: Any) -> None:
+    for key in [key for key, value in _items_of(holder) if value is view]:  # the block may have moved it
+        holder[key] = array
 
 
 def _call_reading(proxy: Any, method: str, *arguments: Any) -> Any:
@@ -132,7 +140,7 @@ def _shared_among(near: list[Any]) -> Iterator[tuple[Any, str, bool]]:
 
 def near_dataset(dataset: Any) -> list[Any]:
     of_module = getattr(sys.modules.get(type(dataset).__module__), "__dict__", {})
-    found = (*objects_near([dataset]), *of_module.values())
+    found = (*objects_near([dataset]), of_module, *of_module.values())
     return [*{id(one): one for one in found if not issubclass(type(one), type)}.values()]
 
 

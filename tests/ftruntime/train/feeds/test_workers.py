@@ -11,6 +11,8 @@ import sys
 import tempfile
 import time
 from contextlib import closing
+from functools import partial
+from multiprocessing.shared_memory import ShareableList, SharedMemory
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -334,12 +336,16 @@ def test_an_epoch_that_writes_to_a_shared_tensor_which_no_copy_can_replace_is_re
     confirmed(loader)
 
 
-@pytest.fixture(params=["mmap", "tensor", "Array", "Manager", "large"])
+@pytest.fixture(params=["mmap", "tensor", "Array", "Manager", "large", "SharedMemory"])
 def uncopied(request):
     """Shared memory that no copy can replace, with the value 0 that the first epoch writes too."""
     if request.param == "Manager":
         with multiprocessing.get_context("fork").Manager() as manager:
             yield manager.Value("i", 0)
+    elif request.param == "SharedMemory":
+        with closing(SharedMemory(create=True, size=1)) as memory:
+            memory.unlink()
+            yield memory.buf
     elif request.param == "large":
         yield SPAWN.RawArray("i", 5 << 20)
     elif request.param == "tensor":
@@ -370,6 +376,34 @@ def test_an_epoch_that_writes_to_a_raw_value_which_no_copy_can_replace_is_refuse
         confirmed(loader)
     loader.num_workers = 0
     confirmed(loader)
+
+
+@pytest.mark.parametrize("place", ["a dict", "a list", "the module", "a ShareableList"])
+def test_an_epoch_that_writes_to_a_shared_array_which_is_no_attribute_is_refused(place, monkeypatch):
+    loader, array = sharing("tensor", "dataset"), np.frombuffer(mmap.mmap(-1, 4), np.int32)
+    dataset = loader.dataset
+    dataset.state = [array] if place == "a list" else {0: array}
+    if place == "the module":
+        monkeypatch.setitem(globals(), "EPOCH", dataset.state.pop(0))
+        dataset.set_epoch = lambda epoch: globals()["EPOCH"].fill(epoch)
+    elif place == "a ShareableList":
+        dataset.state = ShareableList([0])
+        dataset.state.shm.unlink()
+        dataset.set_epoch = partial(dataset.state.__setitem__, 0)
+    else:
+        dataset.set_epoch = lambda epoch: dataset.state[0].fill(epoch)
+    with pytest.raises(ConfigError, match="one worker would change the rows of another"):
+        confirmed(loader)
+    dataset.set_epoch(1)  # it is writable again
+
+
+def test_an_epoch_may_reorder_files_that_are_mapped_for_writing(tmp_path):
+    loader = sharing("tensor", "dataset")
+    dataset, shards = loader.dataset, [np.memmap(tmp_path / name, mode="w+", shape=4) for name in "ab"]
+    dataset.shards = shards.copy()
+    dataset.set_epoch = lambda epoch: dataset.shards.sort(key=lambda one: one.filename, reverse=not epoch % 2)
+    confirmed(loader)
+    assert [*map(id, dataset.shards)] == [*map(id, reversed(shards))]
 
 
 def test_an_epoch_may_read_shared_memory_and_write_to_a_private_array(uncopied):
