@@ -47,7 +47,7 @@ from ftruntime.train.state.trainee import TorchTrainee
 
 from .script_settings import merged_settings
 
-NEW_JOB: Final = "to begin another job, give another folder and store"
+NEW_JOB: Final = "to begin another job, give another --folder, and share no --checkpoints or --store with it"
 OTHER_DATA: Final = (
     "To train on other data, begin a job in another folder, perhaps with a checkpoint of this (--begin-with)"
 )
