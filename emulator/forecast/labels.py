@@ -9,7 +9,7 @@ _LABELS: Final = {
     "typed": "given",
     "synchronous": "checkpoint and restart",
     "synchronous, checkpoints in memory": "in-memory checkpoint and restart",
-    "if nobody had to wait": "upper bound (no stalls)",
+    "if nobody had to wait": "fthsdp without stalls",
     "this runtime": "fthsdp",
 }
 
