@@ -5,8 +5,9 @@ import hashlib
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from ftruntime.checkpoints.inventory import READ_VARIABLE, variable_digests
 from ftruntime.checkpoints.job_note import (
@@ -25,6 +26,7 @@ from ftruntime.protocol.redaction import digested
 from .table import Change
 
 MOST_FILE_BYTES: Final = 1 << 20
+_CACHED_SCANS: Final = 1 << 14  # each Trainer of a sweep scans the same files, which takes 0.1 s a megabyte
 _OF_COMMAND: Final = ARGUMENTS, VARIABLE, OUTPUT_DIR, EXPORT
 # Most other JSON files hold results or progress, which change while the experiment stays.
 SETTINGS_NAME: Final = re.compile(
@@ -58,6 +60,12 @@ def small_file(path: Path) -> bytes | None:
     return None
 
 
+@lru_cache(_CACHED_SCANS)
+def found_in(text: bytes, pattern: re.Pattern[bytes]) -> list[Any]:
+    return pattern.findall(text)
+
+
+@lru_cache(_CACHED_SCANS)
 def digests_of_file(content: bytes) -> str:
     """Return the digests of a file with and without its comments. If either stays, the file is unchanged."""
     return f"{digest(content)} {digest(_COMMENT.sub(b'', content))}"
@@ -67,7 +75,7 @@ def variables_in(sources: Collection[bytes]) -> dict[str, str]:
     """Return digests of the environment variables that ``sources`` name, and do not set themselves."""
     texts = [text for text in sources if b"env" in text]
     read, assigned = (
-        {name.decode() for text in texts for pattern in patterns for name in pattern.findall(text)}
+        {name.decode() for text in texts for pattern in patterns for name in found_in(text, pattern)}
         for patterns in ((READ_VARIABLE, _HELPER_VARIABLE, _TESTED_VARIABLE), (_SET_VARIABLE,))
     )
     # A scratch folder or a tracker's id with the Slurm job's id in it is new in each job of a chain.
@@ -85,8 +93,8 @@ def given_files(arguments: Sequence[str]) -> list[Path]:
 
 def named_settings(sources: Collection[bytes], home: Path) -> Iterator[Path]:
     """Yield where the files of settings may lie that ``sources`` name, which are started in ``home``."""
-    names = {name for text in sources for name in _QUOTED_PATH.findall(text)}
-    names |= {b"%s/%s.yaml" % parts for text in sources for parts in _HYDRA_CONFIG.findall(text)}
+    names = {name for text in sources for name in found_in(text, _QUOTED_PATH)}
+    names |= {b"%s/%s.yaml" % parts for text in sources for parts in found_in(text, _HYDRA_CONFIG)}
     for name in map(bytes.decode, names):
         if SETTINGS_NAME.search(name):
             yield from (Path(name).absolute(), (home / name).absolute())

@@ -25,7 +25,7 @@ from ftruntime.observe import say
 from ftruntime.protocol.description import CHOSEN_SEED, Program, differing, some
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.redaction import digested
-from ftruntime.resume.experiment import digest
+from ftruntime.resume.experiment import digest, found_in
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.membership.failure_report import MisfitError
 from ftruntime.train.membership.own_code import is_own_module
@@ -442,7 +442,7 @@ def _reads_world_size(node: ast.AST) -> bool:
 
 def _variables(sources: Iterable[bytes]) -> dict[str, str]:
     """Return digests of the environment variables that ``sources`` read by name."""
-    names = {name.decode() for text in sources for name in READ_VARIABLE.findall(text)}
+    names = {name.decode() for text in sources for name in found_in(text, READ_VARIABLE)}
     shared = sorted(name for name in names if not UNSHARED_VARIABLE.search(name))
     return {name: digest(os.fsencode(os.environ.get(name, ""))) for name in shared}
 
