@@ -8,8 +8,10 @@ import re
 import shlex
 import sys
 import zlib
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain, zip_longest
 from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -355,7 +357,36 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
     files = dict(_nodes_in(sources, b""))  # only now, since parsing a large project takes seconds
     parents = {child: node for node in files for child in ast.iter_child_nodes(node)}
     loads = [node for node in files if not isinstance(getattr(node, "ctx", None), ast.Store)]
+    uses, functions = defaultdict(list), defaultdict(list)
+    for node in loads:
+        uses[_name_of(node)].append(node)
+        if isinstance(node, ast.FunctionDef):
+            functions[getattr(parents[node] if node.name == "__init__" else node, "name", "")].append(node)
     followed, harmless = set(), ("mesh", "size") if is_job else ("mesh",)
+
+    def function_of(node: ast.AST | None) -> ast.FunctionDef | None:
+        return node if node is None or isinstance(node, ast.FunctionDef) else function_of(parents.get(node))
+
+    def receivers(node: ast.AST, through_calls: bool) -> Sequence[ast.AST]:
+        """Return what ``node`` is assigned to, also as a function's result, or the parameters for it."""
+        parent = parents[node]
+        match parents.get(parent) if isinstance(parent, ast.Tuple) else parent:
+            case ast.Assign([names], ast.Tuple(parts)) if name := _unpacked(node, parts, names):
+                return name
+            case ast.Assign(targets):
+                return [one for target in targets for one in getattr(target, "elts", [target])]
+            case ast.AugAssign(target) | ast.AnnAssign(target):
+                return [target]
+            case ast.Return(result) if through_calls and (function := function_of(node)):
+                takers = (getattr(parents.get(parents[use]), "targets", ()) for use in uses[function.name])
+                own = (_unpacked(node, getattr(result, "elts", []), one) for one in chain(*takers))
+                return [*chain(*own)] or [ast.Name(function.name)]
+            case ast.Call(called, given) if through_calls and node is not called:
+                known = ((*f.args.args, *f.args.kwonlyargs) for f in functions[_name_of(called)])
+                takes = ([one for one in parameters if one.arg != "self"] for parameters in known)
+                pairs = (pair for one in takes for pair in zip_longest(one, given) if pair[0])
+                return [one for one, arg in pairs if arg is node or one.arg == getattr(node, "arg", None)]
+        return []
 
     def escapes(node: ast.AST, kind: str) -> bool:
         """Whether ``node``, a "size", a "result" of it or a "mesh", may reach more than output and meshes."""
@@ -364,7 +395,9 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
             kind = "size"
         elif kind == "size" and isinstance(parent, ast.BinOp | ast.AugAssign):
             kind = "result"
-        if targets := _receivers(node, parents, kind in harmless):
+        elif kind == "mesh" and node is getattr(parent, "slice", None):  # as in rows[mesh.get_rank()]
+            return False
+        if targets := receivers(node, kind in harmless):
             return any(escapes_from(target, kind) for target in targets)
         if isinstance(parent, ast.Call) and node is not parent.func and _name_of(parent.func) not in NUMBERS:
             if _name_of(parent.func) == "init_device_mesh":
@@ -375,14 +408,17 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
         return escapes(parent, kind) if is_part else kind not in harmless
 
     def escapes_from(target: ast.AST, kind: str) -> bool:
-        """Follow all that has the name of ``target``, in any scope. A library may read ``args.lr`` unseen."""
-        name = _name_of(target)
-        uses = [node for node in loads if name and _name_of(node) == name]
-        if kind not in harmless and not (uses and isinstance(target, ast.Name)):
+        """Follow a local name in its function, and others anywhere. Libraries may read ``args.lr`` unseen."""
+        name, is_variable = getattr(target, "arg", _name_of(target)), isinstance(target, ast.Name | ast.arg)
+        scope = function_of(target) if is_variable else None
+        inner = set(ast.walk(scope)) if scope else set()
+        is_local = inner and not any(isinstance(one, ast.Global | ast.Nonlocal) for one in inner)
+        found = [one for one in uses[name] if name and (one in inner or not is_local)]
+        if kind not in harmless and not (is_variable and (found or is_local)):
             return True
-        is_new = (name, kind) not in followed
-        followed.add((name, kind))
-        return is_new and any(escapes(node, kind) for node in uses)
+        is_new = (name, scope, kind) not in followed
+        followed.add((name, scope, kind))
+        return is_new and any(escapes(node, kind) for node in found)
 
     reads = (node for node in loads if isinstance(node, ast.expr) and _reads_world_size(node))
     return next((f"line {node.lineno} of {files[node]}" for node in reads if escapes(node, "size")), "")
@@ -395,32 +431,10 @@ def _nodes_in(sources: Mapping[str, bytes], pattern: bytes) -> Iterator[tuple[as
                 yield from ((node, file) for node in ast.walk(ast.parse(text)))
 
 
-def _receivers(node: ast.AST, parents: Mapping[ast.AST, ast.AST], through_calls: bool) -> Sequence[ast.AST]:
-    """Return what ``node`` is assigned to, or else the function that returns it or the parameters for it."""
-    parent = parents[node]
-    match parents.get(parent) if isinstance(parent, ast.Tuple) else parent:
-        case ast.Assign([ast.Tuple(names)], ast.Tuple(parts)) if node in parts and len(names) == len(parts):
-            return [names[parts.index(node)]]
-        case ast.Assign(targets):
-            return [one for target in targets for one in getattr(target, "elts", [target])]
-        case ast.AugAssign(target) | ast.AnnAssign(target):
-            return [target]
-        case ast.Return() if through_calls:
-            while not isinstance(parent, ast.FunctionDef | ast.AsyncFunctionDef):
-                parent = parents[parent]
-            return [ast.Name(parent.name)]
-        case ast.Call(called, given) if through_calls and node in [*given, *getattr(parent, "keywords", ())]:
-            own = (one for one in parents if isinstance(one, ast.FunctionDef))
-            named = ((getattr(parents[f], "name", "") if f.name == "__init__" else f.name, f) for f in own)
-            takes = [
-                [a.arg for a in f.args.args if a.arg != "self"] for n, f in named if n == _name_of(called)
-            ]
-            if isinstance(node, ast.keyword):
-                return [ast.Name(node.arg)] if takes and node.arg else []
-            return [
-                ast.Name(name) for one in takes for name, arg in zip(one, given, strict=False) if arg is node
-            ]
-    return []
+def _unpacked(node: ast.AST, parts: Sequence[ast.AST], target: ast.AST) -> list[ast.AST]:
+    """Return the name that ``node`` gets in ``target = parts``, or nothing if they are not unpacked."""
+    names = getattr(target, "elts", ())
+    return [names[parts.index(node)]] if node in parts and len(names) == len(parts) else []
 
 
 def _name_of(node: ast.AST) -> str:

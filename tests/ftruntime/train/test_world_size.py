@@ -18,8 +18,18 @@ HARMLESS = [
     f"DataLoader(rows, 8 // {W})\nfthsdp.job_size()",
     f"rank, ranks = dist.get_rank(), {W}\nprint(ranks)\ntorch.manual_seed(1 + rank)",
     f"def shard(model, over):\n  fully_shard(model, mesh=over)\n{MESH}\nshard(model, mesh)\n2 * model.size()",
+    f"def make():\n  {MESH}\n  return mesh, load()\nmesh, rows = make()\nLinear(rows.shape[1], 4)",
+    f"def show(x):\n  print(x)\n{MESH}\nshow(mesh)\ndef forward(x):\n  return x.view(x.size(0), -1)",
+    f"def log():\n  n = {W}\n  print(n)\ndef make(n):\n  return DataLoader(rows, 8 // n)",
+    f"{MESH}\npart = rows[mesh.get_local_rank()]\nLinear(part.shape[1], 4)",
+    f"def main():\n  unused = {W}",
 ]
 SCALED = [
+    f"def make(*, parts):\n  return DataLoader(rows, 8 // parts)\nmake(parts={W})",
+    f"def make():\n  {MESH}\n  return 0, mesh\nrank, dp = make()\nDataLoader(rows, 8 // dp.size())",
+    f"def make():\n  {MESH}\n  return 0, mesh\nboth = make()\nDataLoader(rows, 8 // both[1].size())",
+    f"def setup():\n  global n\n  n = {W}\n  print(n)\ndef make():\n  return DataLoader(rows, 8 // n)",
+    f"def main():\n  n = {W}\n  print(n)\n  def make():\n    return DataLoader(rows, 8 // n)",
     f"DataLoader(rows, 8 // {W})",
     f"size = {W}\nprint(size)\nbatch = 8 // size\nDataLoader(rows, batch_size=batch)",
     f"batch = 8\nbatch //= {W}\nDataLoader(rows, batch)",
@@ -47,6 +57,7 @@ HANDED_ON = [
     f"accumulation = 1 if {W} > 1 else 8\nTrainer(accumulation=accumulation)",
     f"rate = math.log({W})\nSGD(params, rate)",
     f"self.ranks = {W}\npart = flat.view(self.ranks, -1)",
+    f"def setup():\n  return dist.get_rank(), {W}\nrank, ranks = setup()\ntorch.manual_seed(1 + rank)",
 ]
 
 
