@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 from multiprocessing.managers import BaseProxy
 from pathlib import Path
 from typing import Any, Final
@@ -140,7 +140,12 @@ def _shared_among(near: list[Any]) -> Iterator[tuple[Any, str, bool]]:
 
 def near_dataset(dataset: Any) -> list[Any]:
     of_module = getattr(sys.modules.get(type(dataset).__module__), "__dict__", {})
-    found = (*objects_near([dataset]), of_module, *of_module.values())
+    of_class = [one for kind in type(dataset).__mro__[:-1] for one in vars(kind).values()]
+    near = objects_near([dataset]) + of_class
+    held = (one.values() if type(one) is dict else one for one in near if type(one) in (list, tuple, dict))
+    # A mixture has more parts than ``objects_near`` takes of a list, and gives each of them the epoch.
+    parts = [part for one in held for part in takewhile(lambda part: hasattr(type(part), "set_epoch"), one)]
+    found = (*near, *parts, *(one for _, _, one in _attributes_of(parts)), of_module, *of_module.values())
     return [*{id(one): one for one in found if not issubclass(type(one), type)}.values()]
 
 

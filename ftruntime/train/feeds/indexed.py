@@ -139,8 +139,9 @@ class IndexedFeed(Feed):
             tried_epochs = min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) * begins_job
             self._order.confirm_changes(tried_epochs, has_workers)
         if begins_job and hasattr(dataset, "set_epoch"):
-            with no_shared_writes(dataset, has_workers):
-                confirm_own_epoch(dataset, 0)
+            for _ in range(1 + has_workers):  # the first call may make another view of what it writes
+                with no_shared_writes(dataset, has_workers):
+                    confirm_own_epoch(dataset, 0)
 
     def confirm_shares(self) -> None:
         """Take the sampler as it is, unless the ranks confirm its shares. All ranks call it together."""

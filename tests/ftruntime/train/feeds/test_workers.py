@@ -397,6 +397,38 @@ def test_an_epoch_that_writes_to_a_shared_array_which_is_no_attribute_is_refused
     dataset.set_epoch(1)  # it is writable again
 
 
+class EpochOfItsClass(SharesItsEpoch):
+    epoch, pause_s = SHARED["Value"](), 0.3
+
+
+class ManyParts(SharedEpoch):
+    def __init__(self, kind):
+        self.parts = [SharesItsEpoch(kind) for _ in range(40)]
+        self.parts[-1].pause_s = 0.3
+
+    def set_epoch(self, epoch):
+        for part in self.parts:
+            part.set_epoch(epoch)
+
+    def __getitem__(self, index):
+        return self.parts[-1][index]
+
+
+@pytest.mark.parametrize("make", [partial(object.__new__, EpochOfItsClass), partial(ManyParts, "Value")])
+def test_a_shared_epoch_of_a_class_or_of_many_parts_gives_the_rows_of_the_plain_loop(make):
+    loader = DataLoader(make(), 2, num_workers=2)
+    with closing(FedJob(lambda: confirmed(loader), 1)) as job:
+        assert job.run(6).values() == THREE_EPOCHS
+
+
+def test_an_epoch_that_makes_another_view_of_its_shared_tensor_is_refused():
+    loader = sharing("tensor", "dataset")
+    dataset = loader.dataset
+    dataset.set_epoch = lambda epoch: setattr(dataset, "active", dataset.epoch.fill_(epoch)[:1])
+    with pytest.raises(ConfigError, match="one worker would change the rows of another"):
+        confirmed(loader)
+
+
 def test_an_epoch_may_reorder_files_that_are_mapped_for_writing(tmp_path):
     loader = sharing("tensor", "dataset")
     dataset, shards = loader.dataset, [np.memmap(tmp_path / name, mode="w+", shape=4) for name in "ab"]
