@@ -772,16 +772,16 @@ def test_a_repeated_error_does_not_cost_the_save_after_a_break(python, tmp_path)
     assert python(tmp_path, **slurm(3)).printed("began") == ["4"]
 
 
-@pytest.mark.parametrize(("damage", "is_seeded"), [("bytes", True), ("length", True), ("bytes", False)])
+@pytest.mark.parametrize(("kind", "is_seeded"), [("bytes", True), ("length", True), ("bytes", False)])
 def test_the_scripts_frozen_weights_replace_a_damaged_file_if_they_are_the_same(
-    python, tmp_path, damage, is_seeded
+    python, tmp_path, kind, is_seeded
 ):
     parts = {"model": "nn.Sequential(nn.Linear(8, 400), nn.Linear(400, 400).requires_grad_(False))"}
     write(tmp_path, **parts, seed=PARTS["seed"] * is_seeded)
     python(tmp_path, **slurm(0), SLURM_STEPS_LEFT="5")
     with max(tmp_path.glob("checkpoints-*/*/step-3-*/*.distcp"), key=os.path.getsize).open("r+b") as shared:
         shared.seek(300_000)
-        shared.write(b"xx") if damage == "bytes" else shared.truncate()
+        shared.write(b"xx") if kind == "bytes" else shared.truncate()
     second = python(tmp_path, **slurm(1))
     assert "is damaged" in second.output and second.status == (0 if is_seeded else 2), second.output
     if is_seeded:
