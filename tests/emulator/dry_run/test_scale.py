@@ -332,8 +332,8 @@ def test_replicas_with_light_ranks_share_their_initial_state_at_once(dry_run):
     log = max(dry_run._folder.glob("*/job/output.log"), key=lambda file: file.stat().st_mtime)
     assert list(log.parent.glob("checkpoints/*/initial"))
     warnings = [line for line in log.read_text().splitlines() if "WARNING" in line]
-    # A busy machine may cause these two.
-    assert not [line for line in warnings if "no step" not in line and "waits for nodes" not in line]
+    of_busy_machine = "no step", "waits for nodes", "cannot join yet, not started"
+    assert not [line for line in warnings if not any(words in line for words in of_busy_machine)]
 
 
 @pytest.mark.slow

@@ -50,13 +50,13 @@ Path(f"slow_{REPLICA}{LIFE}.py").write_text("import __main__\n__main__.wait_for_
 importlib.invalidate_caches()
 importlib.import_module(f"slow_{REPLICA}{LIFE}")
 
-orphan = int(os.popen("sleep 0.1 >/dev/null & echo $!").read())
-wait_until(lambda: not psutil.pid_exists(orphan), "reaped")
-
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1).to(local_device())
 job = None
 job = Trainer(model, torch.optim.AdamW(model.parameters()), Sharded(make, 2), batch="constant")
+# Only now, since a node adopts orphans itself for as long as it forks ranks.
+orphan = int(os.popen("sleep 0.1 >/dev/null & echo $!").read())
+wait_until(lambda: not psutil.pid_exists(orphan), "reaped")
 for at, step in enumerate(job.steps(until=4)):
     if not at:
         wait_for_phase("WARM_UP")
