@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from ftruntime.system.files import read_bounded
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 
 VERSION: Final = 2  # 1 has no "does not apply"
 Outcome: TypeAlias = Literal[
@@ -75,10 +75,7 @@ def verdict(checks: Iterable[Check]) -> str:
 def load(path: Path) -> Results:
     """Read a report. Raises ValueError with one line that names the file and what is wrong."""
     try:
-        content = read_bounded(path)
-        if why := refusal_of_json(content, VERSION):
-            raise ValueError(f"{path}: {why}")
-        return msgspec.json.decode(content, type=Results)
+        return msgspec.json.decode(checked_json(read_bounded(path), VERSION, path, ValueError), type=Results)
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror}; name a conformance report") from None
     except msgspec.DecodeError as error:

@@ -5,9 +5,8 @@ from typing import Annotated
 
 import msgspec
 
-from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.files import read_bounded
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 
 FILE = "planning.json"
 FORMAT = 2  # 1 ends with ``step_high_seconds``
@@ -97,7 +96,4 @@ def read_planning(folder: Path) -> Planning | None:
     path = folder / FILE
     if not path.exists():
         return None
-    content = read_bounded(path)
-    if why := refusal_of_json(content, FORMAT):
-        raise ConfigError(f"{path}: {why}")
-    return msgspec.json.decode(content, type=Planning)
+    return msgspec.json.decode(checked_json(read_bounded(path), FORMAT, path), type=Planning)

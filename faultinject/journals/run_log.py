@@ -24,7 +24,7 @@ from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.plan import beginning
 from ftruntime.system.files import read_bounded
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 
 from ._losses import Losses, earlier_store
 from .gaps import find_gaps
@@ -75,10 +75,7 @@ def read_config(folder: Path) -> JobConfig:
 
 
 def _read_json(path: Path, known_format: int) -> bytes:
-    content = read_bounded(path)
-    if why := refusal_of_json(content, known_format):
-        raise ConfigError(f"{path}: {why}")
-    return content
+    return checked_json(read_bounded(path), known_format, path)
 
 
 def streamed_log(folder: Path) -> Iterator[Entry]:

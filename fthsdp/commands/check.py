@@ -11,7 +11,7 @@ from emulator.dry_run import summary
 from faultinject.journals.verdict import CONVERGENCE, judge, limit_convergence
 from ftruntime.system.command_line import OK, WRONG, UserError
 from ftruntime.system.files import read_bounded
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 
 
 @click.command()
@@ -68,9 +68,7 @@ def _convergence_of_dry_run(folder: Path) -> _Guarantee | None:
     """Return what a dry run in ``folder`` has said about convergence, if there was one. Raises UserError."""
     file = folder / summary.FILE
     try:
-        content = read_bounded(file)
-        if why := refusal_of_json(content, summary.FORMAT):
-            raise UserError(f"{file}: {why}")
+        content = checked_json(read_bounded(file), summary.FORMAT, file, UserError)
         checked = msgspec.json.decode(content, type=_Summary).check
     except FileNotFoundError:
         return None

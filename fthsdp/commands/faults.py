@@ -13,7 +13,7 @@ from faultinject.fuzz import formats
 from faultinject.shape import BUILDINGS
 from ftruntime.system.command_line import UserError, as_user_errors
 from ftruntime.system.files import read_bounded
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 
 from ..cli import to_write
 
@@ -95,10 +95,7 @@ def _reached(campaign: Path) -> dict[str, int] | None:
     if it has no such report. Raises UserError."""
     path = campaign / "report.json"
     try:
-        content = read_bounded(path)
-        if why := refusal_of_json(content, formats.REPORT):
-            raise UserError(f"{path}: {why}")
-        found: Any = json.loads(content)
+        found: Any = json.loads(checked_json(read_bounded(path), formats.REPORT, path, UserError))
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:

@@ -45,7 +45,7 @@ from ftruntime.protocol.ids import Lineage, Round, Step
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.protocol.timeline import is_cut_off
 from ftruntime.system.files import flush
-from ftruntime.system.formats import refusal, refusal_of_json
+from ftruntime.system.formats import checked_json, refusal
 from ftruntime.system.threads import thread_pool
 
 from .object_path import Write, as_object
@@ -364,8 +364,7 @@ def files_of(path: Path) -> Path:
         return path
     if not (content or holds(path, RECORDED)):  # ``create_once`` has only reserved the name
         return path
-    if why := refusal_of_json(content, POINTER_FORMAT):
-        raise BadCheckpoint(f"{path / POINTER}: {why}")
+    checked_json(content, POINTER_FORMAT, path / POINTER, BadCheckpoint)
     try:
         return path.with_name(msgspec.json.decode(content, type=Pointer).folder)
     except ValueError as error:
@@ -582,8 +581,8 @@ def data_of(rank: int, number: int = 0) -> str:
 def check_format(path: Path) -> None:
     """Verify that this release can read the format of the checkpoint at ``path``. Raises BadCheckpoint."""
     file = files_of(path) / NUMBER
-    if file.exists() and (why := refusal_of_json(file.read_bytes(), FORMAT)):
-        raise BadCheckpoint(f"{file}: {why}")
+    if file.exists():
+        checked_json(file.read_bytes(), FORMAT, file, BadCheckpoint)
 
 
 def sums_of(rank: int) -> str:
@@ -642,9 +641,7 @@ def read_seal(path: Path) -> Seal:
     file = path / RECORDED
     try:
         check_format(path)
-        content = file.read_bytes()
-        if why := refusal_of_json(content, SEAL_FORMAT):
-            raise BadCheckpoint(f"{file}: {why}")
+        content = checked_json(file.read_bytes(), SEAL_FORMAT, file, BadCheckpoint)
         seal = msgspec.json.decode(checked(content), type=Seal)
         if seal.files and seal.files != checksum_of_files(path):
             raise BadCheckpoint(f"{files_of(path) / sums_of(0)} is damaged, or not that of {file}")

@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 
 from .catalogue import checked, create_once, durable, with_checksum
 
@@ -33,8 +33,7 @@ def read_note[T](file: Path, kind: type[T], format: int = FORMAT) -> T | None:
         content = file.read_bytes().decode("utf-8-sig", "replace").encode()
     except FileNotFoundError, NotADirectoryError:
         return None
-    if why := refusal_of_json(content, format):
-        raise ConfigError(f"{file}: {why}")
+    checked_json(content, format, file)
     try:
         if kind is str and not content.lstrip().startswith(b"{"):  # a path without a number has format 1
             return msgspec.convert(content.decode().rstrip("\r\n"), kind)

@@ -19,7 +19,7 @@ from ftruntime.stores.where import connect as client_of
 from ftruntime.stores.where import etcd_backend, read_content
 from ftruntime.stores.where import where as parsed
 from ftruntime.system.files import read_bounded
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 
 CONNECT = "connect.json"  # in the folder of a run: where its store is, and the token; readable by its owner
 FORMAT = 1  # of that file, which has no number
@@ -76,10 +76,7 @@ def connect(where: str, job: str, variables: Mapping[str, str] = os.environ) -> 
     if folder.is_dir():
         path = folder / CONNECT
         try:
-            content = read_bounded(path)
-            if why := refusal_of_json(content, FORMAT):
-                raise ConfigError(f"{path}: {why}")
-            return msgspec.json.decode(content, type=Connect)
+            return msgspec.json.decode(checked_json(read_bounded(path), FORMAT, path), type=Connect)
         except (OSError, msgspec.MsgspecError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
             raise ConfigError(f"{path}: {reason}; name the --folder of fthsdp launch") from None

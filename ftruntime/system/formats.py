@@ -12,6 +12,8 @@ from typing import Final
 
 import msgspec
 
+from ftruntime.protocol.errors import ConfigError
+
 FIRST: Final = 1
 MARK: Final = b"FTFM"
 _HEADER: Final = struct.Struct("<4sI")
@@ -42,6 +44,13 @@ def refusal_of_json(content: bytes, known: int) -> str:
     except msgspec.DecodeError:
         return ""
     return "" if number is None else refusal(msgspec.json.decode(number), known)
+
+
+def checked_json(content: bytes, known: int, file: object, error: type[Exception] = ConfigError) -> bytes:
+    """Return the ``content`` of ``file``, or raise ``error`` if its format number cannot be read."""
+    if why := refusal_of_json(content, known):
+        raise error(f"{file}: {why}")
+    return content
 
 
 def header(number: int) -> bytes:

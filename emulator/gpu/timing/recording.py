@@ -13,7 +13,7 @@ import msgspec
 
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.system.files import write_atomic
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 
 from ..models import MAX_DEVICES
 from .work import Work
@@ -264,8 +264,6 @@ def read_recordings(path: Path) -> list[Recording]:
     """Read what ``write_recordings`` has written. Raises ConfigError and OSError."""
     try:
         content = lzma.decompress(path.read_bytes())
-        if why := refusal_of_json(content, FORMAT):
-            raise ConfigError(f"{path}: {why}")
-        return msgspec.json.decode(content, type=_File).recordings
+        return msgspec.json.decode(checked_json(content, FORMAT, path), type=_File).recordings
     except (lzma.LZMAError, msgspec.DecodeError) as error:
         raise ConfigError(f"{path} is no list of operations ({error}): repeat the dry run") from None

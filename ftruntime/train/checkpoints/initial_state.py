@@ -33,7 +33,7 @@ from ftruntime.driver.handlers.checkpoint_writer import USUAL_BPS
 from ftruntime.observe import inform, say
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.system.formats import refusal_of_json
+from ftruntime.system.formats import checked_json
 from ftruntime.system.threads import RankThread
 from ftruntime.train.membership.environment import Environment
 from ftruntime.train.model.replica_collectives import at_first_rank
@@ -235,8 +235,7 @@ def _claim(file: Path, own: Claim) -> str:
 
 
 def _decoded(file: Path, content: str) -> Claim:
-    if why := refusal_of_json(content.encode(), FORMAT):
-        raise ConfigError(f"{file}: {why}")
+    checked_json(content.encode(), FORMAT, file)
     try:
         return msgspec.json.decode(content, type=Claim)
     except msgspec.MsgspecError as error:
