@@ -174,7 +174,7 @@ def holds(ftar: Any) -> dict[str, int]:
     return {
         "descriptors": process.num_fds(),
         "threads": process.num_threads(),
-        "sets of slots": ftar.sets_of_slots,
+        "sets of slots": 1 + len(ftar.grants.spare) + len(ftar.grants.reserved),  # one is in use
         "MiB": process.memory_info().rss >> 20,
     }
 

@@ -121,12 +121,6 @@ class Communicator:
         version, loop = (0, b"") if self.loop is None else (SIGNALS_VERSION, self.loop.card)
         return encode(MemberCard(self.wire.card, Process.this(), self.engine.dtypes, version, loop))
 
-    @property
-    def sets_of_slots(self) -> int:
-        """How many sets of receive slots exist: the one in use, spares, and those set aside for late
-        writes."""
-        return 1 + len(self.grants.spare) + len(self.grants.reserved)
-
     def meet(self, peer: MemberId, card: bytes) -> None:
         """Connect to ``peer``, whose earlier incarnations are dropped later. Raises Failure if it cannot be
         reached or uses other dtypes."""

@@ -183,7 +183,8 @@ def test_nothing_is_allocated_after_the_first_round(ring, monkeypatch):
     assert all(isinstance(outcome, Failure) for outcome in found.values())
     others = (members.ids[0], members.ids[2])
     members.check(members.reduce(3, sizes, members=others, watch=Allocations))
-    assert members.all[others[1]].grants.revoked == 1 and members.all[others[1]].sets_of_slots == 2
+    grants = members.all[others[1]].grants
+    assert grants.revoked == 1 and len(grants.spare) + len(grants.reserved) == 1
     assert not Allocations.made
 
 

@@ -432,4 +432,5 @@ def test_reserved_slots_are_bounded(ring, monkeypatch):
         for round in range(1, 20):
             one.grants.grant(Writer(MemberId(1, round), round), ())
             one.grants.revoke()
-    assert raised.value.report.error_class is ErrorClass.LOCAL_FATAL and one.sets_of_slots == 7
+    assert raised.value.report.error_class is ErrorClass.LOCAL_FATAL
+    assert len(one.grants.spare) + len(one.grants.reserved) == 6
