@@ -94,7 +94,7 @@ def install() -> Injector | None:
         if settings.mock_gpu:
             _sum_on_mock_gpus()
             _spare_withdrawn_buckets()
-        TrainerProbe(recorder, injector, training, files).install()
+        TrainerProbe(recorder, injector, training).install()
         if settings.aligned:
             align_trainer()
 

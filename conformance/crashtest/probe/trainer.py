@@ -41,7 +41,6 @@ from ftruntime.train.shrink import shrunk
 
 from ..records import AFTER_LOOP, READ_FAILED, RETURNED, Configured, Ended, Range, Saved, Update
 from ._all_reduce import AllReduceProbe, numbers_in, summarise_scaled
-from .files import FileProbe
 from .injector import POLL_S, Injector
 from .recorder import Recorder
 from .tensors import norm, random_state_digest
@@ -71,14 +70,11 @@ WEIGHT: Final = 1  # its place in the bucket of totals
 class TrainerProbe:
     """Records which samples each attempt computes, and the plan and state of each update."""
 
-    def __init__(
-        self, recorder: Recorder, injector: Injector, training: TrainingProbe, files: FileProbe
-    ) -> None:
+    def __init__(self, recorder: Recorder, injector: Injector, training: TrainingProbe) -> None:
         self.recorder = recorder
         self.injector = injector
         self.all_reduce = AllReduceProbe(recorder)
         self._training = training
-        self._files = files
         self._draws = False
         self._epoch = 0
         self._updating = threading.Event()

@@ -52,7 +52,7 @@ def copy_queue_of(device: torch.device) -> CopyQueue:
     if device.type == "cpu":
         return ThreadCopyQueue()
     stream = torch.Stream(device)
-    return StreamCopyQueue(device, stream, lambda: torch.accelerator.current_stream(device), pin=True)
+    return StreamCopyQueue(stream, lambda: torch.accelerator.current_stream(device), pin=True)
 
 
 class ThreadCopyQueue:
@@ -87,14 +87,13 @@ def _copy(pairs: Pairs) -> None:
 
 
 class StreamCopyQueue:
-    """Runs copies on ``stream`` of ``device``.
+    """Runs copies on ``stream``.
 
     current:  returns the stream on which the calling thread computes
     pin:      whether host memory is pinned; copies overlap with computation only if it is
     """
 
-    def __init__(self, device: torch.device, stream: Any, current: Callable[[], Any], pin: bool) -> None:
-        self._device = device
+    def __init__(self, stream: Any, current: Callable[[], Any], pin: bool) -> None:
         self._stream = stream
         self._current = current
         self._pin = pin

@@ -93,7 +93,7 @@ def test_the_first_bucket_is_prefetched_before_the_update_and_the_next_during_it
 def streams(monkeypatch):
     """Trainees that offload have a stream for it, as on a GPU."""
     with Streams() as watched:
-        lane = lanes.StreamCopyQueue(torch.device("cpu"), Stream(watched), lambda: watched.stream, pin=False)
+        lane = lanes.StreamCopyQueue(Stream(watched), lambda: watched.stream, pin=False)
         monkeypatch.setattr(trainee_file, "copy_queue_of", lambda device: lane)
         yield watched
 
