@@ -238,7 +238,7 @@ class Shard(Branch):
     ) -> None:
         self._passed_over, self._checkpoint = self._checkpoint, message.order
         # If a shard of the previous checkpoint failed, its roll call would never complete.
-        self._forget_call("done", self._passed_over)
+        self._calls.pop(("done", self._passed_over), None)
         self._saving = (message.order, message.name)
         out.append(SaveShard(message.name, self.step, self.lineage))
 

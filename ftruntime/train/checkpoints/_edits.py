@@ -77,7 +77,7 @@ class Edits:
         """Return the keys of the optimizers' tensors and of the non-persistent buffers that ``ranks`` have
         stored, without the rank."""
         keys = {
-            _without_rank(key)
+            key.split(".", 2)[2] if key.startswith(f"{PER_RANK}.") else key
             for index in (() if self._has_tensors else reader.indexes(ranks))
             for key, entry in index.state_dict_metadata.items()
             if isinstance(entry, TensorStorageMetadata)
@@ -292,7 +292,3 @@ def _renamed(part: Part, one: StateObject, name: str) -> Part:
 
 def _folders(keys: Iterable[str]) -> set[str]:
     return {key[:at] for key in keys for at, letter in enumerate(key) if letter == "."}
-
-
-def _without_rank(key: str) -> str:
-    return key.split(".", 2)[2] if key.startswith(f"{PER_RANK}.") else key
