@@ -17,6 +17,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from ftruntime.ftar.waiting import first_line
 from ftruntime.stores.tcp.guarded import GuardedStore
 from ftruntime.stores.tcp.serving import serve_at
 from ftruntime.wire import Endpoint, UnknownHost, checked_token, local_address, resolve
@@ -87,7 +88,7 @@ class Wire:
             )
         except RuntimeError as error:
             raise WorkersError(
-                f"workers cannot be connected: {too_few(error) or _first_line(error)}"
+                f"workers cannot be connected: {too_few(error) or first_line(error)}"
             ) from None
 
     def agree(self, what: str, value: str) -> None:
@@ -143,7 +144,7 @@ class Wire:
         try:
             yield
         except RuntimeError as error:
-            said = _first_line(error)
+            said = first_line(error)
             if "imed out" in said:
                 why = "is its machine overloaded or stopped?"
                 raise WorkersError(f"worker {rank} said nothing in time: {why}") from None
@@ -254,8 +255,3 @@ def _gather(
                 + ("" if meeting.spawned else " Between machines, set GLOO_SOCKET_IFNAME")
             )
         time.sleep(LOOKS_EVERY_S)
-
-
-def _first_line(error: Exception) -> str:
-    lines = str(error).splitlines()
-    return lines[0] if lines else type(error).__name__
