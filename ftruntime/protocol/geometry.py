@@ -67,7 +67,6 @@ class Geometry:
                       chunks of the step before, so with only one or two, a GPU and its NIC would take turns
     pieces:           in order of their numbers
     total:            chunks on each link in a round; 0 when N == 1
-    bucket_end:       per bucket, how many chunks a member has consumed when the bucket is complete
     finished_total:   chunks that finish at a member in a round: every chunk of every partition
     finished_end:     per bucket, how many of them have finished when the bucket is complete
     needs_completions: whether the driver must report ``Sent``. This is so if a link has only one slot, which
@@ -86,19 +85,18 @@ class Geometry:
         self.steps: Final = 2 * (members - 1)
         self.needs_completions: Final = slots < 2
         pieces: list[Piece] = []
-        ends: list[tuple[int, int]] = []
+        ends: list[int] = []
         first = finished = 0
         for bucket in range(len(buckets)):
             for chunk, per_step in _cut(self.chunks_per_partition(bucket), max(1, slots // 2)):
                 pieces.append(Piece(bucket, chunk, per_step, first, finished))
                 first += self.steps * per_step
                 finished += members * per_step
-            ends.append((first, finished))
+            ends.append(finished)
         self.pieces: Final = tuple(pieces)
         self.total: Final = first
         self.finished_total: Final = finished
-        self.bucket_end: Final = tuple(end for end, _ in ends)
-        self.finished_end: Final = tuple(end for _, end in ends)
+        self.finished_end: Final = tuple(ends)
         self._firsts: Final = tuple(piece.first for piece in pieces)
         self._finished: Final = tuple(piece.finished for piece in pieces)
 

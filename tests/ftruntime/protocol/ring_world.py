@@ -272,4 +272,5 @@ def buckets_complete(ring: Ring) -> int:
     """Count the leading buckets that are reduced at this rank."""
     if ring.geometry.members == 1:
         return ring.ready
-    return sum(end <= ring.consumed for end in ring.geometry.bucket_end[: ring.ready])
+    g = ring.geometry
+    return sum(end // g.members * g.steps <= ring.consumed for end in g.finished_end[: ring.ready])

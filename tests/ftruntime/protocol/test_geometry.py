@@ -18,7 +18,7 @@ SHAPES = {
 def test_a_small_geometry_matches_values_computed_by_hand():
     g = Geometry((10, 0), members=2, chunk_bytes=2, slots=4)
     assert g.pieces == (Piece(0, 0, 2, 0, 0), Piece(0, 2, 1, 4, 4), Piece(1, 0, 1, 6, 6))
-    assert (g.total, g.bucket_end, g.finished_total, g.finished_end) == (8, (6, 8), 8, (6, 8))
+    assert (g.total, g.finished_total, g.finished_end) == (8, 8, (6, 8))
     assert [g.byte_range(0, 1, c) for c in range(3)] == [(6, 8), (8, 10), (10, 10)]
     assert (g.locate(0), g.locate(3), g.locate(5)) == (
         Place(0, 0, 0, 0),
@@ -65,8 +65,8 @@ def test_chunk_numbers_are_ordered_by_piece_then_step_then_chunk(buckets, member
     if finished is not None:
         assert [g.locate_finished(n) for n in range(g.finished_total)] == finished
     assert all(piece.per_step <= max(1, slots // 2) for piece in g.pieces)
-    for bucket, end in enumerate(g.bucket_end):
-        assert end == sum(p.bucket <= bucket for p in places)
+    for bucket, end in enumerate(g.finished_end):
+        assert end // members * g.steps == sum(p.bucket <= bucket for p in places)
 
 
 @given(**SHAPES)
@@ -93,7 +93,7 @@ def test_a_ring_with_one_member_or_no_bucket_sends_no_messages():
     alone = Geometry((5, 9), members=1, chunk_bytes=4, slots=8)
     assert (alone.total, alone.finished_total, alone.finished_end) == (0, 5, (2, 5))
     nothing = Geometry((), members=3, chunk_bytes=4, slots=8)
-    assert (nothing.total, nothing.finished_total, nothing.bucket_end) == (0, 0, ())
+    assert (nothing.total, nothing.finished_total, nothing.finished_end) == (0, 0, ())
 
 
 @pytest.mark.parametrize(("slots", "needed"), [(1, True), (2, False), (8, False)])
