@@ -11,7 +11,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, zip_longest
+from itertools import chain
 from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -362,10 +362,13 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
         uses[_name_of(node)].append(node)
         if isinstance(node, ast.FunctionDef):
             functions[getattr(parents[node] if node.name == "__init__" else node, "name", "")].append(node)
-    followed, harmless = set(), ("mesh", "size") if is_job else ("mesh",)
+    followed: set[object] = set()
+    harmless = ("mesh", "size") if is_job else ("mesh",)
 
-    def function_of(node: ast.AST | None) -> ast.FunctionDef | None:
-        return node if node is None or isinstance(node, ast.FunctionDef) else function_of(parents.get(node))
+    def function_of(node: ast.AST) -> ast.FunctionDef | ast.AsyncFunctionDef:
+        while not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            node = parents[node]
+        return node
 
     def receivers(node: ast.AST, through_calls: bool) -> Sequence[ast.AST]:
         """Return what ``node`` is assigned to, also as a function's result, or the parameters for it."""
@@ -377,15 +380,17 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
                 return [one for target in targets for one in getattr(target, "elts", [target])]
             case ast.AugAssign(target) | ast.AnnAssign(target):
                 return [target]
-            case ast.Return(result) if through_calls and (function := function_of(node)):
+            case ast.Return(result) if through_calls:
+                function = function_of(node)
                 takers = (getattr(parents.get(parents[use]), "targets", ()) for use in uses[function.name])
                 own = (_unpacked(node, getattr(result, "elts", []), one) for one in chain(*takers))
                 return [*chain(*own)] or [ast.Name(function.name)]
             case ast.Call(called, given) if through_calls and node is not called:
-                known = ((*f.args.args, *f.args.kwonlyargs) for f in functions[_name_of(called)])
-                takes = ([one for one in parameters if one.arg != "self"] for parameters in known)
-                pairs = (pair for one in takes for pair in zip_longest(one, given) if pair[0])
-                return [one for one, arg in pairs if arg is node or one.arg == getattr(node, "arg", None)]
+                known = [one.args for one in functions[_name_of(called)]]
+                if isinstance(node, ast.keyword):
+                    return [a for one in known for a in (*one.args, *one.kwonlyargs) if a.arg == node.arg]
+                takes = ([a for a in one.args if a.arg not in ("self", "cls")] for one in known)
+                return [a for one in takes for a, value in zip(one, given, strict=False) if value is node]
         return []
 
     def escapes(node: ast.AST, kind: str) -> bool:
@@ -408,17 +413,15 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
         return escapes(parent, kind) if is_part else kind not in harmless
 
     def escapes_from(target: ast.AST, kind: str) -> bool:
-        """Follow a local name in its function, and others anywhere. Libraries may read ``args.lr`` unseen."""
-        name, is_variable = getattr(target, "arg", _name_of(target)), isinstance(target, ast.Name | ast.arg)
-        scope = function_of(target) if is_variable else None
-        inner = set(ast.walk(scope)) if scope else set()
-        is_local = inner and not any(isinstance(one, ast.Global | ast.Nonlocal) for one in inner)
-        found = [one for one in uses[name] if name and (one in inner or not is_local)]
-        if kind not in harmless and not (is_variable and (found or is_local)):
+        """Follow a parameter in its function, and other names anywhere. Libraries may read ``args.lr``."""
+        is_parameter, name = isinstance(target, ast.arg), getattr(target, "arg", _name_of(target))
+        if kind not in harmless and not (uses[name] and isinstance(target, ast.Name)):
             return True
-        is_new = (name, scope, kind) not in followed
-        followed.add((name, scope, kind))
-        return is_new and any(escapes(node, kind) for node in found)
+        if not name or (key := (target if is_parameter else name, kind)) in followed:
+            return False
+        followed.add(key)
+        inner = set(ast.walk(function_of(target)) if is_parameter else ())
+        return any(escapes(node, kind) for node in uses[name] if node in inner or not is_parameter)
 
     reads = (node for node in loads if isinstance(node, ast.expr) and _reads_world_size(node))
     return next((f"line {node.lineno} of {files[node]}" for node in reads if escapes(node, "size")), "")

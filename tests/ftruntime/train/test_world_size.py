@@ -20,11 +20,13 @@ HARMLESS = [
     f"def shard(model, over):\n  fully_shard(model, mesh=over)\n{MESH}\nshard(model, mesh)\n2 * model.size()",
     f"def make():\n  {MESH}\n  return mesh, load()\nmesh, rows = make()\nLinear(rows.shape[1], 4)",
     f"def show(x):\n  print(x)\n{MESH}\nshow(mesh)\ndef forward(x):\n  return x.view(x.size(0), -1)",
-    f"def log():\n  n = {W}\n  print(n)\ndef make(n):\n  return DataLoader(rows, 8 // n)",
     f"{MESH}\npart = rows[mesh.get_local_rank()]\nLinear(part.shape[1], 4)",
-    f"def main():\n  unused = {W}",
+    f"def make(*parts, x):\n  return Linear(x.shape[0], 4)\n{MESH}\nmake(mesh, x=rows)",
 ]
 SCALED = [
+    f"def main():\n  {MESH}\n  make(Run(mesh))\ndef make(run):\n  DataLoader(rows, 8 // run.mesh.size())",
+    f"def main():\n  batch_size = 8 // {W}\n  train(**locals())",
+    f"class Data:\n  def make(cls, parts):\n    return cls(8 // parts)\nData.make({W})",
     f"def make(*, parts):\n  return DataLoader(rows, 8 // parts)\nmake(parts={W})",
     f"def make():\n  {MESH}\n  return 0, mesh\nrank, dp = make()\nDataLoader(rows, 8 // dp.size())",
     f"def make():\n  {MESH}\n  return 0, mesh\nboth = make()\nDataLoader(rows, 8 // both[1].size())",
