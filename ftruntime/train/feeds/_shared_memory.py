@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import islice, takewhile
+from itertools import takewhile
 from multiprocessing.managers import BaseProxy
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +25,7 @@ from .content import objects_near
 
 VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Array``
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
-_MOST_ITEMS: Final = 256  # of one container, which may hold all samples
+_MOST_ITEMS: Final = 1024  # a larger container holds samples, and no epoch
 _WRITES: Final = (
     "each epoch writes to {}, so one worker would change the rows of another: assign a new tensor or value "
     "in set_epoch, which each worker calls"
@@ -107,7 +107,8 @@ def _shared_arrays(near: list[Any]) -> list[tuple[Any, Any, Any]]:
 
 
 def _items_of(holder: Any) -> list[tuple[Any, Any]]:
-    return [*islice(holder.items() if type(holder) is dict else enumerate(holder), _MOST_ITEMS)]
+    items = holder.items() if type(holder) is dict else enumerate(holder)
+    return [*items] if len(holder) <= _MOST_ITEMS else []
 
 
 def _restore_array(holder: Any, array: Any, view: Any) -> None:
