@@ -33,6 +33,7 @@ def test_a_history_replays_exactly_in_another_process_and_order(simulator, scrip
     fitting = (one for one in short if one.has_ftar == has_ring == (one.launches[-1].replicas == 3))
     histories = list(islice(fitting, 2))
     with closing(Simulator()) as other:
+        other.server = simulator.server  # a Trainer counts that module among its files, and sends its hash
         again = [other.run(loads(dumps(history).encode())) for history in reversed(histories)]
     assert [simulator.run(history) for history in histories] == again[::-1]
     assert simulator.run(replace(histories[-1], seed=1)).trace != again[0].trace
