@@ -161,6 +161,14 @@ def no_race(request, race_log):
         pytest.fail(f"mock GPUs have found races:\n{races}", pytrace=False)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def autograd_without_threads():
+    """The first backward pass starts a thread for each device, and then no fork can run one. Fake tensors and
+    the compiler register a device, so that pass comes before them."""
+    if (torch := sys.modules.get("torch")) and not torch.cuda.device_count():
+        torch.ones(1, requires_grad=True).backward()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def frozen_heap():
     """Sockets in the garbage of earlier files close now, not during a test that counts them.
