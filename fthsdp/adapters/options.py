@@ -1,9 +1,11 @@
 """Combines the arguments that an adapter gives a job with those that its user adds."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from ftruntime.train.update import Update, UpdateHook
+from ftruntime.train import Update
+
+UpdateHook = Callable[[Update], object]
 
 
 def with_options(own: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
