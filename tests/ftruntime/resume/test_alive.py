@@ -57,6 +57,12 @@ def test_a_job_is_free_only_once_its_process_is_killed(holder, tmp_path, monkeyp
     assert not is_free and Sign(tmp_path, "a").is_free()
 
 
+def kill(child):
+    """Wait for its end too, since a fork of a large process needs more than the short ``DYING_S`` to die."""
+    os.kill(child, signal.SIGKILL)
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+
+
 @pytest.mark.real_time
 def test_a_start_waits_for_a_job_that_is_leaving(holder, tmp_path):
     killer = threading.Timer(0.5, os.kill, [holder(leaves=True), signal.SIGKILL])
@@ -73,7 +79,7 @@ def test_the_slower_of_two_starts_does_not_take_the_job(holder, tmp_path):
         with pytest.raises(ConfigError, match="has just taken"):
             sign.hold()
     finally:
-        os.kill(child, signal.SIGKILL)
+        kill(child)
 
 
 @pytest.mark.real_time
@@ -92,7 +98,7 @@ def test_a_launcher_with_its_own_folder_of_one_path_takes_no_live_job(holder, tm
         with pytest.raises(ConfigError, match=r"stop it first.*--checkpoints"):
             launch()
     finally:
-        os.kill(child, signal.SIGKILL)
+        kill(child)
     launch()
     assert not list(tmp_path.glob("alive-*"))
 
@@ -101,7 +107,7 @@ def test_a_launcher_with_its_own_folder_of_one_path_takes_no_live_job(holder, tm
 def test_a_killed_job_continues_where_its_checkpoints_were_moved(holder, tmp_path):
     folder, moved = tmp_path / "run", tmp_path / "moved"
     choose_checkpoints(folder, str(tmp_path), ["train.py"])
-    os.kill(holder(leaves=False, job_id=job_id_of(folder)), signal.SIGKILL)
+    kill(holder(leaves=False, job_id=job_id_of(folder)))
     moved.mkdir()
     shutil.move(*tmp_path.glob("alive-*"), moved)
     refuse_live_folder(folder, str(moved))
