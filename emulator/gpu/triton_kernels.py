@@ -7,6 +7,7 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -28,8 +29,8 @@ def patch_triton(machine: Machine) -> None:
     replace(jit, run=lambda *args, **kwargs: _launch(machine, *args, **kwargs), __call__=_call_in_kernel)
     replace(import_module("triton.runtime.autotuner").Autotuner, _bench=lambda *_, **__: [0.0])
     import_module("triton.runtime").driver.set_active(_driver(machine))
-    interpreted = import_module("triton.runtime.interpreter").InterpretedFunction
-    interpret = interpreted.run
+    interpreter = import_module("triton.runtime.interpreter")
+    interpret, by_element = interpreter.InterpretedFunction.run, interpreter.ReduceOps.generic_reduce
 
     def run(kernel: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Route CUDA launches to the mock even with TRITON_INTERPRET=1: mock tensors may hold no data."""
@@ -37,7 +38,12 @@ def patch_triton(machine: Machine) -> None:
             return _launch(machine, kernel, *args, **kwargs)
         return interpret(kernel, *args, **kwargs)
 
-    replace(interpreted, run=run)
+    def reduce(own: Any, values: Any) -> Any:  # tl.sort is made of xors, and by element it takes minutes
+        is_xor = own.combine_fn is import_module("triton.language.standard")._xor_combine
+        return own.min_max(values, np.bitwise_xor.reduce) if is_xor else by_element(own, values)
+
+    replace(interpreter.InterpretedFunction, run=run)
+    replace(interpreter.ReduceOps, generic_reduce=reduce)
 
 
 def _tensors(args: Sequence[Any], kwargs: dict[str, Any]) -> list[Tensor]:

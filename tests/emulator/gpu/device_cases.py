@@ -408,6 +408,18 @@ def case_triton_kernels_are_computed_when_small_and_reported_when_skipped():
     assert triton.runtime.driver.active.get_current_target().arch == 90
 
 
+def case_a_triton_kernel_sorts_without_a_python_call_for_each_element():
+    """Megatron-Core sorts the tokens of each microbatch so, which took minutes."""
+    from triton.language import standard
+
+    from .triton_kernel import in_order
+
+    standard._xor_combine.fn = None
+    x = torch.randperm(4096, dtype=torch.int32).cuda()
+    in_order[(1,)](x, 4096)
+    assert x.tolist() == list(range(4096))
+
+
 def case_triton_kernels_stay_on_the_mock_when_tritons_own_interpreter_is_on():
     os.environ["TRITON_INTERPRET"] = "1"
     case_triton_kernels_are_computed_when_small_and_reported_when_skipped()

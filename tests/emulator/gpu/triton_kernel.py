@@ -26,3 +26,9 @@ def gram(x, y, out, depth, tile: tl.constexpr):
             total, tl.load(x + rows[:, None] * depth + along), tl.load(y + columns[:, None] * depth + along)
         )
     tl.store(out + rows[:, None] * tl.num_programs(1) * tile + columns[None, :], total)
+
+
+@triton.jit
+def in_order(x, size: tl.constexpr):
+    places = x + tl.arange(0, size)
+    tl.store(places, tl.sort(tl.load(places)))
