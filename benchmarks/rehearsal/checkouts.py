@@ -1,7 +1,7 @@
 """Prepares public programs for a rehearsal without a network, and runs ``fthsdp run`` on them.
 
-The programs come from git clones in one folder, named as ``OWNER/NAME``. Their files stay unchanged. Only
-their data and tokenizers are made up.
+The programs come from git clones in one folder, named as ``OWNER/NAME``. Their data and tokenizers are made
+up. Their files stay unchanged, except for the type of one option that Python 3.14 rejects.
 """
 
 import base64
@@ -65,6 +65,8 @@ def _torchtitan(folder: Path) -> None:
     _write(folder / "corpus/train.json", (json.dumps({"text": TEXT}) + "\n").encode() * 1024)
     _word_tokenizer().save_pretrained(folder / "assets/words")  # which later versions read instead
     (folder / "torchtitan/__init__.py").touch()  # or an installed torchtitan would be imported instead
+    for options in folder.glob("torchtitan/config_manager.py"):
+        options.write_text(options.read_text().replace("type=Union[float, int]", "type=float"))
 
 
 def _modded_nanogpt(folder: Path) -> None:
