@@ -18,8 +18,8 @@ from .kernel import Kernel
 from .machine import Machine
 
 CALL_CUDA_FROM_PYTHON = ("bitsandbytes",)  # through ctypes
-# At the sizes of training, its CUDA kernel does what its portable one does: it dequantizes, and multiplies.
-COMPOSED = ("bitsandbytes::gemm_4bit",)
+# At the sizes of training, their CUDA kernels do what their portable ones do: dequantize, multiply and copy.
+COMPOSED = {"bitsandbytes::gemm_4bit", "fsdp::chunk_cat_mixed_dtype", "fsdp::_all_gather_copy_out_"}
 
 
 class _ForeignOperators:
@@ -34,7 +34,7 @@ class _ForeignOperators:
         self._files = torch.ops.loaded_libraries
         self._loaded = 0
         # What is registered by now is torch's own, unless a package of that name has been imported.
-        self._seen = {name for name in _with_cuda_kernel() if name.partition("::")[0] not in sys.modules}
+        self._seen = {one for one in _with_cuda_kernel() if one.split("::")[0] not in sys.modules} - COMPOSED
         # For operators that have no CUDA kernel at all, as in a library's build for the CPU.
         self._library.fallback(self.call, "CUDA")
 

@@ -291,6 +291,20 @@ def case_a_sharded_and_compiled_layer_trains_without_a_refusal():
     assert said == ["Inductor planned the buffers, and its kernels were skipped"] and not machine.races, said
 
 
+def case_the_copies_of_fsdp_for_mixed_types_and_inner_shards_run_on_the_mock():
+    """Their CUDA kernels call other operators only for one type and for shards of the first dimension."""
+    if not hasattr(torch.ops.fsdp, "chunk_cat_mixed_dtype"):  # before torch 2.16
+        return
+    found = []
+    for device in ("cpu", "cuda"):
+        whole = torch.arange(16.0).to(device)
+        joined, parts = torch.empty(2, 8, device=device), [torch.empty(8, device=device) for _ in range(2)]
+        torch.ops.fsdp.chunk_cat_mixed_dtype([whole[:8].bfloat16(), whole[8:]], 0, 2, out=joined)
+        torch.ops.fsdp._all_gather_copy_out_(parts, whole.view(2, 8), [4, 4], [2, 1], 2)
+        found.append([joined.tolist(), *(part.tolist() for part in parts)])
+    assert found[0] == found[1] and found[0][0][0] == [0, 1, 2, 3, 8, 9, 10, 11]
+
+
 def case_cuda_graphs_that_compilation_leaves_out_are_named():
     said = []
     machine.substitute = lambda part, instead: said.append(part)
