@@ -68,7 +68,8 @@ model = fully_shard(Deep(1024, device=device), mesh=replica_mesh())
 shard = model.weight.to_local()
 data = torch.utils.data.DataLoader(torch.ones(64, 8))
 options = {"config": {"timeouts": {"round": 20, "chunk": 8}}, "save_every": 3 * HEALTHY_STEPS}
-job = Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data, after_update=after_update, **options)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+job = Trainer(model, optimizer, data, after_update=after_update, may_reset=["fails_at"], **options)
 fails_at = None
 for step in job.steps(until=1000):
     if fails_at is None and not step.warm_up:
