@@ -51,8 +51,7 @@ def timm_optimizers() -> dict[str, Maker]:
     spec = importlib.util.find_spec("timm")
     if spec is None:
         return {}
-    package = sys.modules["timm"] = ModuleType("timm")
-    package.__path__ = list(spec.submodule_search_locations or ())
+    sys.modules["timm"] = importlib.util.module_from_spec(spec)  # transformers asks for its spec
     models = sys.modules["timm.models"] = ModuleType("timm.models")
     vars(models)["group_parameters"] = None  # only layer-wise decay uses it
     optim = importlib.import_module("timm.optim")
