@@ -19,6 +19,7 @@ from pathlib import Path
 
 from benchmarks.frameworks.crashes import FTHSDP, crash_test
 from benchmarks.frameworks.exports import exported_weights
+from emulator.dry_run.scratch.folder import MIRROR
 
 # Each edit is a regular expression that matches once, and its replacement.
 Edits = dict[str, str]
@@ -111,12 +112,15 @@ def changed_lines(before: str, after: str) -> str:
     return f"{removed} lines removed and {added} added"
 
 
-def run(folder: Path, script: str, *options: str) -> None:
-    """Run ``script`` on mock GPUs in ``folder``, unless it has exported its model there already."""
+def run(folder: Path, script: str, *options: str) -> Path:
+    """Run ``script`` on mock GPUs in ``folder``, unless that is done, and return where its files are."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "train.py").write_text(script)
-    if not (folder / "ckpt" / ".metadata").exists():
-        subprocess.run([*FTHSDP, "run", "--eager", *options, "--", "train.py"], cwd=folder, check=True)
+    files = Path(folder, "result", MIRROR, *folder.parts[1:])
+    if not (files / "ckpt" / ".metadata").exists():
+        command = [*FTHSDP, "run", "--eager", "--folder=result", *options, "--", "train.py"]
+        subprocess.run(command, cwd=folder, check=True)
+    return files
 
 
 def main() -> int:
@@ -130,12 +134,13 @@ def main() -> int:
     tolerant = edited(stock, CONVERSION)
     with tempfile.TemporaryDirectory() as temporary:
         folder = (given.folder or Path(temporary)).resolve()
-        run(folder / "stock", edited(stock, SAVE_INITIAL), "--mock-gpu=h100:4")
+        base = run(folder / "stock", edited(stock, SAVE_INITIAL), "--mock-gpu=h100:4")
         (folder / "kill.json").write_text(json.dumps(KILL))
-        run(folder / "tolerant", tolerant, "--mock-gpu=h100:2", "--replicas=2", "--faults=../kill.json")
-        expected = exported_weights(folder / "stock" / "ckpt")
-        moved = expected - exported_weights(folder / "stock" / "initial")
-        difference = exported_weights(folder / "tolerant" / "ckpt") - expected
+        options = "--mock-gpu=h100:2", "--replicas=2", "--faults=../kill.json"
+        killed = run(folder / "tolerant", tolerant, *options)
+        expected = exported_weights(base / "ckpt")
+        moved = expected - exported_weights(base / "initial")
+        difference = exported_weights(killed / "ckpt") - expected
         error = float(difference.norm() / moved.norm())
         print(f"{given.layout}: {changed_lines(stock, tolerant)}; error {error:.1e}", flush=True)
         print(f"a weight differs by {difference.abs().max():.1e} at most", flush=True)
