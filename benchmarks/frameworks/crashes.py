@@ -24,10 +24,9 @@ CASES = (
 )
 
 
-def crash_test(folder: Path, program: list[str], mock_gpu: bool = False) -> None:
+def crash_test(folder: Path, program: list[str]) -> None:
     """Run ``program`` in ``folder`` under each of ``CASES``. Raises CalledProcessError if one fails."""
     options = ["--jobs=1", *(f"--faults={json.dumps(case)}" for case in CASES)]
-    options += ["--mock-gpu=h100:4"] * mock_gpu
     launch = "fthsdp launch --replicas 2 --ranks 2 --".split()
     subprocess.run([*FTHSDP, "crashtest", *options, "--", *launch, *program], cwd=folder, check=True)
 
