@@ -94,9 +94,8 @@ def _nanochat(folder: Path) -> None:
     (folder / "base/base_data").mkdir()
     for shard in range(2):
         file = folder / f"base/base_data/shard_{shard:05}.parquet"
-        import_module("pyarrow.parquet").write_table(
-            import_module("pyarrow").table({"text": [TEXT] * 64}), file
-        )
+        table = import_module("pyarrow").table({"text": [TEXT] * 512})
+        import_module("pyarrow.parquet").write_table(table, file, 64)  # a rank without a row group spins
 
 
 def _word_tokenizer() -> Any:

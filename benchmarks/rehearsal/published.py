@@ -157,9 +157,11 @@ def memory_table(runs: Sequence[Run]) -> Iterator[str]:
     errors = []
     for run in runs:
         memory = json.loads((TRACED / f"{run.name}.json").read_bytes())["memory"]
+        # What other processes hold on the GPU is not in torch's figures, which the sources give.
+        foreign = sum(size for what, size in memory["peak_by_purpose"].items() if "other ranks" in what)
         for kind, published in (("reserved", run.reserved_gib), ("allocated", run.allocated_gib)):
             if published:
-                predicted = memory[f"{kind}_bytes"] / GIB
+                predicted = (memory[f"{kind}_bytes"] - foreign) / GIB
                 error = predicted / published - 1
                 fitted = run.fitted not in ("", "sustained")  # That coefficient has no effect on memory.
                 errors += [] if fitted else [abs(error)]
