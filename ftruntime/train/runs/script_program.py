@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import torch
@@ -62,6 +62,7 @@ UNSEEDED: Final = (
     'config={"same_data": False} accepts data that differs'
 )
 WORLD_SIZE: Final = ("get_world_size", "world_size", "num_processes")  # of torch, Fabric and Accelerate
+BOUND: Final = (("self", ast.ClassDef), ("cls", ast.ClassDef))  # parameters that no call gives
 NUMBERS: Final = ("int", "float", "round", "str", "min", "max", "sqrt")  # these only return a value
 OUTPUTS: Final = ("print", "debug", "info", "warning", "log", "add_scalar", "all_reduce")
 # These are no code of the script, also if they are installed as editable.
@@ -350,9 +351,8 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
     """Return a line of the script's own files whose world size may reach a batch or a rate, or "" if one
     calls ``job_size``. The framework of a ``Job`` shards by that size, so there only arithmetic counts."""
     calls = (node for node, _ in _nodes_in(sources, rb"job_size") if isinstance(node, ast.Call))
-    if any(_name_of(call.func).endswith("job_size") for call in calls):
-        return ""
-    if not any(_reads_world_size(node) for node, _ in _nodes_in(sources, rb"(?i)world_size|num_processes")):
+    may_read = (node for node, _ in _nodes_in(sources, rb"(?i)world_size|num_processes"))
+    if any(_name_of(c.func).endswith("job_size") for c in calls) or not any(map(_reads_world_size, may_read)):
         return ""
     files = dict(_nodes_in(sources, b""))  # only now, since parsing a large project takes seconds
     parents = {child: node for node in files for child in ast.iter_child_nodes(node)}
@@ -365,10 +365,9 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
     followed: set[object] = set()
     harmless = ("mesh", "size") if is_job else ("mesh",)
 
-    def function_of(node: ast.AST) -> ast.FunctionDef | ast.AsyncFunctionDef:
-        while not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            node = parents[node]
-        return node
+    def scope_of(node: Any) -> Any:  # the function or the class around it, or None
+        is_scope = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | None)
+        return node if is_scope else scope_of(parents.get(node))
 
     def receivers(node: ast.AST, through_calls: bool) -> Sequence[ast.AST]:
         """Return what ``node`` is assigned to, also as a function's result, or the parameters for it."""
@@ -381,15 +380,14 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
             case ast.AugAssign(target) | ast.AnnAssign(target):
                 return [target]
             case ast.Return(result) if through_calls:
-                function = function_of(node)
-                takers = (getattr(parents.get(parents[use]), "targets", ()) for use in uses[function.name])
+                takers = (getattr(parents.get(parents[u]), "targets", ()) for u in uses[scope_of(node).name])
                 own = (_unpacked(node, getattr(result, "elts", []), one) for one in chain(*takers))
-                return [*chain(*own)] or [ast.Name(function.name)]
+                return [*chain(*own)] or [ast.Name(scope_of(node).name)]
             case ast.Call(called, given) if through_calls and node is not called:
-                known = [one.args for one in functions[_name_of(called)]]
+                known = functions[_name_of(called)]
                 if isinstance(node, ast.keyword):
-                    return [a for one in known for a in (*one.args, *one.kwonlyargs) if a.arg == node.arg]
-                takes = ([a for a in one.args if a.arg not in ("self", "cls")] for one in known)
+                    return [a for f in known for a in (*f.args.args, *f.args.kwonlyargs) if a.arg == node.arg]
+                takes = ([a for a in f.args.args if (a.arg, type(parents[f])) not in BOUND] for f in known)
                 return [a for one in takes for a, value in zip(one, given, strict=False) if value is node]
         return []
 
@@ -413,15 +411,17 @@ def _world_size_reader(sources: Mapping[str, bytes], is_job: bool) -> str:
         return escapes(parent, kind) if is_part else kind not in harmless
 
     def escapes_from(target: ast.AST, kind: str) -> bool:
-        """Follow a parameter in its function, and other names anywhere. Libraries may read ``args.lr``."""
-        is_parameter, name = isinstance(target, ast.arg), getattr(target, "arg", _name_of(target))
-        if kind not in harmless and not (uses[name] and isinstance(target, ast.Name)):
-            return True
-        if not name or (key := (target if is_parameter else name, kind)) in followed:
-            return False
+        """Follow a local number in its function, and all else anywhere. Libraries may read ``args.lr``."""
+        name, scope = getattr(target, "arg", _name_of(target)), scope_of(target)
+        if not name or (key := (name, scope, type(target), kind)) in followed:
+            return not name and kind not in harmless
         followed.add(key)
-        inner = set(ast.walk(function_of(target)) if is_parameter else ())
-        return any(escapes(node, kind) for node in uses[name] if node in inner or not is_parameter)
+        inner = set(ast.walk(scope) if isinstance(scope, ast.FunctionDef) else ())
+        is_open = any(isinstance(n, ast.Global | ast.Nonlocal) or _name_of(n) == "locals" for n in inner)
+        is_local = inner and (isinstance(target, ast.arg) or not (is_open or kind in harmless))
+        if kind not in harmless and not (isinstance(target, ast.Name) and (is_local or uses[name])):
+            return True
+        return any(escapes(node, kind) for node in uses[name] if node in inner or not is_local)
 
     reads = (node for node in loads if isinstance(node, ast.expr) and _reads_world_size(node))
     return next((f"line {node.lineno} of {files[node]}" for node in reads if escapes(node, "size")), "")

@@ -22,8 +22,15 @@ HARMLESS = [
     f"def show(x):\n  print(x)\n{MESH}\nshow(mesh)\ndef forward(x):\n  return x.view(x.size(0), -1)",
     f"{MESH}\npart = rows[mesh.get_local_rank()]\nLinear(part.shape[1], 4)",
     f"def make(*parts, x):\n  return Linear(x.shape[0], 4)\n{MESH}\nmake(mesh, x=rows)",
+    f"def evaluate():\n  loss /= {W}\n  print(loss)\ndef train():\n  step.backward(loss)",
+    f"def make():\n  shape = ({W} // 2, 2)\n  init_device_mesh('cpu', shape)\nLinear(x.shape[0], 4)",
+    f"def main():\n  unused = {W}",
+    f"def make():\n  {MESH}\n  return mesh or make()\nfully_shard(model, mesh=make())",
 ]
 SCALED = [
+    f"def build(cls, over):\n  return cls(rows, 8 // over.size())\n{MESH}\nbuild(DataLoader, mesh)",
+    f"def main():\n  class Run:\n    batch = 8 // {W}\n  return Run",
+    f"def main():\n  args.batch = 8 // {W}",
     f"def main():\n  {MESH}\n  make(Run(mesh))\ndef make(run):\n  DataLoader(rows, 8 // run.mesh.size())",
     f"def main():\n  batch_size = 8 // {W}\n  train(**locals())",
     f"class Data:\n  def make(cls, parts):\n    return cls(8 // parts)\nData.make({W})",
