@@ -115,6 +115,7 @@ AROUND = ["if True:\n{}", "try:\n{}\nexcept BaseException: pass", "with suppress
 @pytest.mark.parametrize("wrap", WRAPPERS)
 def test_only_a_break_or_a_return_counts_as_a_break(wrap):
     """The verdict rests on bytecode, which each Python changes, and specializes after some steps."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # an earlier test may have left another
     names = vars(contextlib) | vars(signal) | {"sys": sys, "wrap": wrap}
     for end, around in itertools.product([*BREAKS, *ERRORS], AROUND):
         loop = f"for _ in wrap(steps):\n if (step := step + 1) == 200:\n{textwrap.indent(end, '  ')}"
