@@ -59,10 +59,7 @@ class Lane:
         """Schedule ``handler(event, time)`` for a message between ranks of this lane."""
         due = self._due.get(time)
         if due is None:
-            if not time >= self._kernel.now:
-                raise KernelError(
-                    f"an event at {time!r} s cannot be scheduled: it is {self._kernel.now!r} s already"
-                )
+            self._kernel.check_time(time)
             if time == math.inf:
                 return
             due = self._due[time] = []
@@ -216,7 +213,7 @@ class Kernel:
         ``in_order()`` events."""
         due = self._votes.get(time)
         if due is None:
-            self._check(time)
+            self.check_time(time)
             due = self._votes[time] = []
             heapq.heappush(self._vote_times, time)
         due.append(handler)
@@ -233,19 +230,19 @@ class Kernel:
         """Schedule an event that runs last at ``time``, and affects no rank before ``time + horizon``."""
         far = self._far.get(time)
         if far is None:
-            self._check(time)
+            self.check_time(time)
             if time == math.inf:
                 return
             far = self._far[time] = []
             heapq.heappush(self._far_times, time)
         far.append((key, handler, event))
 
-    def _check(self, time: float) -> None:
+    def check_time(self, time: float) -> None:
         if not time >= self.now:
             raise KernelError(f"an event at {time!r} s cannot be scheduled: it is {self.now!r} s already")
 
     def _open(self, time: float) -> list[Any]:
-        self._check(time)
+        self.check_time(time)
         if time == math.inf:
             return []  # dropped: what never comes must not be counted as pending
         due: list[Any] = []
