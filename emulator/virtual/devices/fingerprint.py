@@ -109,8 +109,7 @@ class FingerprintDevice:
 
     def digest(self) -> int:
         """Return a 64-bit hash of the state."""
-        state: int = self.state
-        return state
+        return self.digest_of(self.state)
 
     def _gradients(self, corpus: Corpus) -> Any:
         """Return each bucket's gradient sum, which depends only on the state and the samples."""

@@ -40,9 +40,6 @@ class TensorDevice(FingerprintDevice):
         params = torch.randn(size, generator=draw, dtype=torch.float64) * 0.1
         return torch.cat([torch.zeros(1), params, torch.zeros(2 * size)]).to(torch.float64)
 
-    def digest(self) -> int:
-        return int.from_bytes(checksum(self.state), "little")
-
     def _gradients(self, corpus: Corpus) -> Any:
         tokens = torch.frombuffer(bytearray(corpus.tokens()), dtype=torch.uint8).to(torch.int64)
         counts = torch.bincount(tokens, minlength=256).to(torch.float64)
