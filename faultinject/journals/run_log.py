@@ -62,7 +62,9 @@ def write_folding(folder: Path, folding: Folding) -> None:
 
 def read_folding(folder: Path) -> Folding | None:
     path = folder / "journals" / FOLDING
-    return msgspec.json.decode(_read_json(path, FOLDING_FORMAT), type=Folding) if path.exists() else None
+    if not path.exists():
+        return None
+    return msgspec.json.decode(checked_json(read_bounded(path), FOLDING_FORMAT, path), type=Folding)
 
 
 def read_config(folder: Path) -> JobConfig:
@@ -71,11 +73,8 @@ def read_config(folder: Path) -> JobConfig:
     Raises OSError, ConfigError for a newer format, and msgspec.ValidationError or DecodeError for a file that
     is not a configuration.
     """
-    return msgspec.json.decode(_read_json(folder / "journals" / CONFIG, FORMAT), type=JobConfig)
-
-
-def _read_json(path: Path, known_format: int) -> bytes:
-    return checked_json(read_bounded(path), known_format, path)
+    path = folder / "journals" / CONFIG
+    return msgspec.json.decode(checked_json(read_bounded(path), FORMAT, path), type=JobConfig)
 
 
 def streamed_log(folder: Path) -> Iterator[Entry]:

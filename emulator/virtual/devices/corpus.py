@@ -7,7 +7,7 @@ the process, the order of calls, or Python's hash seed.
 import hashlib
 import threading
 from collections.abc import Callable, Sequence
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from ftruntime.data import corpus_digest
@@ -68,7 +68,7 @@ class FakerCorpus:
         # Seeding a faker and drawing from it must not interleave between threads.
         self._one_at_a_time = threading.Lock()
         self._cached = lru_cache(maxsize=cached)(self._write)
-        self._digests = lru_cache(maxsize=cached)(self._digest)
+        self._digests = lru_cache(maxsize=cached)(partial(corpus_digest, self))
 
     def tokens(self, stream: int, index: int) -> bytes:
         """The bytes of one document, about 200 to 600 of them."""
@@ -86,9 +86,6 @@ class FakerCorpus:
         spelt = "/".join(f"{r.stream}:{r.start}+{r.count}" for r in ranges)
         digest = hashlib.blake2b(f"{self._seed}/{spelt}".encode(), digest_size=8).digest()
         return int.from_bytes(digest, "little")
-
-    def _digest(self, ranges: tuple[SampleRange, ...]) -> int:
-        return corpus_digest(self, ranges)
 
     def _write(self, stream: int, index: int) -> bytes:
         key = hashlib.blake2b(f"{self._seed}/{stream}/{index}".encode(), digest_size=16).digest()
