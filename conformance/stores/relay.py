@@ -78,9 +78,7 @@ class Relay:
             _end(near, far)
 
     def close(self) -> None:
-        with contextlib.suppress(OSError):
-            self._server.shutdown(socket.SHUT_RDWR)  # or accept() would keep it open
-        self._server.close()
+        _end(self._server)  # without a shutdown, accept() would keep it open
         self.cut()
 
 
