@@ -101,7 +101,7 @@ def _replayed(folder: Path) -> Numbered:
         register.execute(carried.request, carried.time)
         register.changes.clear()
         if isinstance(carried.request, s.Cas):
-            yield from runs.entries(before, carried.request.head, _live(register), carried.time)
+            yield from runs.entries(before, carried.request.head, register.leased_records(), carried.time)
 
 
 def _watched(past: Past) -> Numbered:
@@ -111,13 +111,9 @@ def _watched(past: Past) -> Numbered:
         if isinstance(change, s.RecordChanged):
             register.records[change.record.member] = change.record
         elif isinstance(change, s.HeadChanged):
-            yield from runs.entries(register.head, change.head, _live(register), when)
+            yield from runs.entries(register.head, change.head, register.leased_records(), when)
             register.head = change.head
         elif change.live:
             register.leases[change.member] = Lease(when, 0.0)
         else:
             register.leases.pop(change.member, None)
-
-
-def _live(register: Register) -> list[Record]:
-    return [register.records[m] for m in sorted(register.leases) if m in register.records]

@@ -56,6 +56,9 @@ class Register:
         records = tuple(self.records[member] for member in sorted(self.records))
         return store.View(self.head, records, tuple(sorted(self.leases)))
 
+    def leased_records(self) -> list[Record]:
+        return [self.records[member] for member in sorted(self.leases) if member in self.records]
+
     def cas(self, request: store.Cas) -> store.CasDone:
         """Accept the new head if it follows the stored one. Members that it supersedes lose their leases."""
         expected = EMPTY if self.head is None else self.head.order

@@ -130,8 +130,7 @@ class EmulatedStore:
         answer = self._outdated(request, now) or register.execute(request, now)
         match request, answer:
             case store.Cas(head=head), store.CasDone(taken=True):
-                live = [register.records[m] for m in sorted(register.leases) if m in register.records]
-                for entry in self._head_log.entries(before, head, live, now):
+                for entry in self._head_log.entries(before, head, register.leased_records(), now):
                     self._log(entry)
             case store.Put(record=record), store.PutDone(fenced=True):
                 self._log(["fenced", now, record.member.replica, record.member.incarnation])
