@@ -30,6 +30,7 @@ for. A replica that could not read one of those samples sends zeros, and then on
 
 import enum
 
+from .description import some
 from .effects import Checksum, Effect, Recompute, Send, SetTimer
 from .ids import Lineage, MemberId, Position, Replica, Round
 from .ledger import SampleRange
@@ -40,7 +41,6 @@ EARLY = 2  # future base states for which peers' checksums are buffered
 WIDTH = 8  # bytes of one part's checksum
 GRADIENT = "the recomputed gradient"
 FIRST_STEPS = (1, 4, 16, 64)  # also compared: most mistakes of a script show at once
-NAMED = 3  # differing parts listed in a message
 
 
 class Verdict(enum.IntEnum):
@@ -314,9 +314,7 @@ class Comparison:
         buckets = range(len(one) // WIDTH - len(self._names))
         names = [*self._names, *(f"{GRADIENT} of bucket {bucket}" for bucket in buckets)]
         spans = [(name, slice(WIDTH * i, WIDTH * (i + 1))) for i, name in enumerate(names)]
-        differ = [name for name, span in spans if one[span] != other[span]]
-        more = f" and {len(differ) - NAMED} more" if len(differ) > NAMED else ""
-        return ", ".join(differ[:NAMED]) + more
+        return some([name for name, span in spans if one[span] != other[span]])
 
 
 def _due(plan: Plan, every: int) -> bool:
