@@ -32,6 +32,7 @@ from faultinject.run_faults import (
 )
 from faultinject.run_faults import STEP_POINTS as STEP_POINTS
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.system.files import read_number
 
 ENDS_THE_JOB = (*WHOLE_JOB_KINDS, *SCHEDULER_KINDS)
 JOB_KINDS = ("node_lost", *ENDS_THE_JOB)
@@ -60,10 +61,7 @@ def has_struck(folder: Path, index: int) -> bool:
 
 def script_steps(folder: Path) -> int:
     """Return the last step that the script has asked for, which the job may have passed, or 0."""
-    try:
-        return int((folder / SCRIPT_STEPS).read_text())
-    except OSError, ValueError:  # a kill may have emptied the file
-        return 0
+    return read_number(folder / SCRIPT_STEPS)
 
 
 def missed_occasions(folder: Path, faults: Sequence[AnyFault]) -> list[int]:

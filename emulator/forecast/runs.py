@@ -16,7 +16,7 @@ import msgspec
 from emulator.virtual.results.run_folder import RunDir
 from ftruntime.compiled import ROOT
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.system.files import write_atomic
+from ftruntime.system.files import read_number, write_atomic
 
 from ..virtual.pool import RAY, in_order, process_pool
 from .job import Accept, Planned, PlannedJob, changed
@@ -119,18 +119,11 @@ def _here(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tup
                         steps[number] = totals[number]  # A short run may end before it has noted any.
                         yield number, future.result()
                     # Steps that were rolled back are committed again, and a file may just be being written.
-                    noted = map(min, map(_noted, notes), totals)
+                    noted = map(min, map(read_number, notes), totals)
                     steps = [max(pair) for pair in zip(steps, noted, strict=True)]
                     on_progress(sum(steps))
             finally:
                 go_on.unlink()  # cancels the runs in progress, for which the pool waits
-
-
-def _noted(note: Path) -> int:
-    try:
-        return int(note.read_text())
-    except OSError, ValueError:  # not begun, or just being written
-        return 0
 
 
 def _in_cluster(tasks: list[Task], jobs: int, on_progress: OnProgress) -> Iterator[tuple[int, SeedResult]]:

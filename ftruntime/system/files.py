@@ -46,6 +46,14 @@ def read_input(path: Path, what: str, most_mib: int, unpackers: Unpackers | None
         raise ConfigError(f"cannot be read ({getattr(error, 'strerror', None) or error}); {remedy}") from None
 
 
+def read_number(path: Path) -> int:
+    """Return the number in a file, or 0 if it cannot be read, as while it is written or after a kill."""
+    try:
+        return int(path.read_text())
+    except OSError, ValueError:
+        return 0
+
+
 def check_rows(content: bytes) -> None:
     """Raise ConfigError if ``content`` has more lines or JSON objects than a parser should hold."""
     is_json = content[:1000].translate(None, b"[ \t\r\n\0\xef\xbb\xbf\xfe\xff")[:1] in (b"{", b"]")

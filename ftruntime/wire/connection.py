@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final
 
+from ftruntime.system.files import read_number
+
 from .fork import closed_in_children
 from .frames import HEADER, MAX_BODY, MAX_PAYLOAD, Buffer, Frame, FrameError
 from .loop import READ, WRITE, Loop
@@ -64,10 +66,7 @@ def allowed(limit: str, folder: Path = Path("/proc/sys/net/core")) -> int:
     If the maximum is small (208 KiB by default), callers must not set a buffer size. Setting one turns off
     the kernel's auto-tuning, which can grow the buffer to megabytes (!).
     """
-    try:
-        return int((folder / limit).read_text())
-    except OSError, ValueError:
-        return 0
+    return read_number(folder / limit)
 
 
 class Connection:
