@@ -18,7 +18,7 @@ from rich.console import Console
 from emulator.forecast.job import PlannedJob
 from emulator.forecast.job_file import check_job, read_job
 from emulator.virtual.pool import ENGINES, LOCAL, PoolError
-from emulator.virtual.results.run_folder import is_run
+from emulator.virtual.results.run_folder import check_free, is_run
 from faultinject import ScheduleError
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.sizes import MOST_PROCESSES
@@ -166,11 +166,8 @@ def folder(out: Path) -> Iterator[None]:
 
 
 def _check_reusable(out: Path) -> None:
-    if out.exists() and not out.is_dir():
-        raise UserError(f"--out {out} is a file; name a folder")
     there = {path.name for path in out.iterdir()} if out.is_dir() else set()
-    if there and not there & OWN.keys():
-        raise UserError(f"--out {out} is not empty and holds no earlier report; name a new or empty folder")
+    check_free("--out", out, "report", lambda _: there & OWN.keys())
     for name in sorted(there & OWN.keys()):
         if not OWN[name](out / name):
             raise UserError(f"--out {out} holds an unrelated {name}; name a new or empty folder")

@@ -19,6 +19,7 @@ from emulator.fuzz.report import LIVE_SECONDS, one_line, show, write_report
 from emulator.fuzz.tally import Tally
 from emulator.simulator.client import SimulatorError
 from emulator.virtual.pool import ENGINES, LOCAL, PoolError
+from emulator.virtual.results.run_folder import check_free
 from emulator.virtual.runs.progress import Display
 from faultinject.fuzz import draw_case
 from ftruntime.compat.torch_version import require_torch
@@ -98,10 +99,7 @@ def _check(minutes: float | None, schedules: int | None, jobs: int, seed: int) -
 
 def _prepare(out: Path) -> None:
     """Prepare the output folder. An earlier campaign's is reused; any other that is not empty is refused."""
-    if out.exists() and not out.is_dir():
-        raise UserError(f"--out {out} is a file; name a folder")
-    if out.is_dir() and any(out.iterdir()) and not _is_campaign(out):
-        raise UserError(f"--out {out} is not empty and holds no earlier campaign; name a new or empty folder")
+    check_free("--out", out, "campaign", _is_campaign)
     for path in sorted((out / FAILURES).glob("*/*")):
         if path.parent.name.isdigit() and path.name in FILES:
             path.unlink()

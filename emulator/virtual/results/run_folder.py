@@ -12,7 +12,7 @@ Every file but the log is written atomically, by renaming a temporary file.
 
 import contextlib
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -55,7 +55,7 @@ class RunDir:
         try:
             if path is None:
                 path = _new_folder(settings.seed)
-            _check_free(path)
+            check_free("--run-dir", path, "run", is_run)
             path.mkdir(parents=True, exist_ok=True)
             cls(path)._clear()
             write_atomic(path / SETTINGS, to_json(settings))
@@ -133,12 +133,13 @@ def is_run(path: Path) -> bool:
         return False
 
 
-def _check_free(path: Path) -> None:
+def check_free(option: str, path: Path, what: str, is_earlier: Callable[[Path], object]) -> None:
+    """Raise ConfigError unless the folder ``path`` is new or empty, or holds an earlier ``what``."""
     if path.exists() and not path.is_dir():
-        raise ConfigError(f"--run-dir {path} is a file; name a folder")
-    if path.is_dir() and any(path.iterdir()) and not is_run(path):
+        raise ConfigError(f"{option} {path} is a file; name a folder")
+    if path.is_dir() and any(path.iterdir()) and not is_earlier(path):
         raise ConfigError(
-            f"--run-dir {path} is not empty and holds no earlier run; name a new or empty folder"
+            f"{option} {path} is not empty and holds no earlier {what}; name a new or empty folder"
         )
 
 
