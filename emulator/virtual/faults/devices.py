@@ -90,18 +90,14 @@ def inf_gradient(i: Injector, fault: v.InfGradient, now: float) -> None:
         process.device.overflow()
 
 
-def corrupt_parameter(i: Injector, fault: v.CorruptParameter, now: float) -> None:
-    _corrupt_state(i, fault, "parameter")
-
-
-def corrupt_optimizer(i: Injector, fault: v.CorruptOptimizer, now: float) -> None:
-    _corrupt_state(i, fault, "optimizer")
-
-
-def _corrupt_state(i: Injector, fault: v.CorruptParameter | v.CorruptOptimizer, part: str) -> None:
+def _corrupt_state(i: Injector, fault: v.CorruptParameter | v.CorruptOptimizer, now: float) -> None:
+    part = "optimizer" if isinstance(fault, v.CorruptOptimizer) else "parameter"
     for process in i.registered(fault):
         process.device.flip_shift = _shift(process)
         process.device.flip_state(part, fault.bits)
         if process.pending and process.pending[0] == "installed":  # or the log would show a repair
             process.pending[-2] = process.device.digest()
     i.lasting.append(fault)  # its damage is never undone
+
+
+corrupt_parameter = corrupt_optimizer = _corrupt_state
