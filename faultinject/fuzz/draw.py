@@ -95,7 +95,7 @@ def draw_fields(r: Random, kind: str, shape: JobShape) -> dict[str, Any]:
     aimed = {r.choice(aims)} if aims else set()
     values = {name: DRAW[name](r, shape) for name in sorted(names - set(cls.ONE_OF) | aimed)}
     if "groups" in aimed and not parts_store:
-        values["groups"] = _apart(r, shape)
+        values["groups"] = _apart(r, shape, shape.replicas - 1)
     return values
 
 
@@ -176,15 +176,14 @@ def _seconds(r: Random, shape: JobShape) -> float:
 
 
 def _groups(r: Random, shape: JobShape) -> tuple[tuple[Any, ...], ...]:
-    few = tuple(sorted(r.sample(range(shape.replicas), r.randint(1, shape.replicas))))
-    rest: tuple[Any, ...] = tuple(replica for replica in range(shape.replicas) if replica not in few)
+    few, rest = _apart(r, shape, shape.replicas)
     if not rest or r.random() < 0.6:
         rest = (*rest, "store")
     return (few, rest) if r.random() < 0.5 else (rest, few)
 
 
-def _apart(r: Random, shape: JobShape) -> tuple[tuple[int, ...], ...]:
-    few = tuple(sorted(r.sample(range(shape.replicas), r.randint(1, shape.replicas - 1))))
+def _apart(r: Random, shape: JobShape, most: int) -> tuple[tuple[Any, ...], ...]:
+    few = tuple(sorted(r.sample(range(shape.replicas), r.randint(1, most))))
     return (few, tuple(replica for replica in range(shape.replicas) if replica not in few))
 
 
