@@ -75,13 +75,11 @@ class WithKills:
         self._added = sorted(self._kills(turns), key=itemgetter(1))
 
     def __iter__(self) -> Iterator[Entry]:
-        kept = (entry for entry in self._entries if entry[0] != "hangs" and not self._is_delayed(entry))
+        undelayed = (e for e in self._entries if e[0] != "exit" or (e[2], e[3]) not in self._presumed)
+        kept = (entry for entry in undelayed if entry[0] != "hangs")
         presumed = sorted(self._presumed.values(), key=itemgetter(1))
         entries = heapq.merge(map(list, self._added), kept, presumed, key=itemgetter(1))
         return (entry[:EXIT_FIELDS] if entry[0] == "exit" else entry for entry in entries)
-
-    def _is_delayed(self, entry: Entry) -> bool:
-        return entry[0] == "exit" and (entry[2], entry[3]) in self._presumed
 
     def _note(self, entry: Entry) -> None:
         kind, time = entry[:2]

@@ -59,7 +59,8 @@ def checkpoints(where: str, verify: bool, index: bool, as_json: bool) -> None:
         if index and not problem and entry.state != "unrecorded":
             problem = _indexed(entry) or problem
         problems.append(problem)
-        print(_json(entry, problem) if as_json else plain(_line(entry, problem)), flush=True)
+        fields = {**entry._asdict(), "path": str(entry.path), "damage": problem}
+        print(json.dumps(fields) if as_json else plain(_line(entry, problem)), flush=True)
     if not as_json and (line := _next_start(location(where), place)):
         print(plain(line), file=sys.stderr)
     sys.exit(1 if any(problems) else 0)
@@ -111,10 +112,6 @@ def _verified(entry: Entry) -> str | None:
         return problem if not problem or (entry.path / RECORDED).exists() else None
     except OSError:
         return problem
-
-
-def _json(entry: Entry, problem: str | None) -> str:
-    return json.dumps({**entry._asdict(), "path": str(entry.path), "damage": problem})
 
 
 def _line(entry: Entry, problem: str | None) -> str:
