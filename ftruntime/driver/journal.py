@@ -19,7 +19,7 @@ from ftruntime.log.eventlog import Entry, whole_blocks
 from ftruntime.log.rank_files import top_folder
 from ftruntime.observe._uncheckable import INCOMPLETE as INCOMPLETE
 from ftruntime.observe._uncheckable import Loss, note_loss
-from ftruntime.stores.wal import write_all
+from ftruntime.system.files import write_all
 from ftruntime.wire import closed_in_children
 
 LAUNCHER: Final = "launcher.log"

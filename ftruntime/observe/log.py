@@ -10,6 +10,7 @@ import time
 import msgspec
 
 from ftruntime.health.limits import log_bytes
+from ftruntime.system.files import write_all
 from ftruntime.wire import closed_in_children
 
 from .messages import say
@@ -43,9 +44,7 @@ class Log:
             return
         try:
             self._rotate_if_full()
-            line = self._line(happening) + b"\n"
-            while line:
-                line = line[os.write(self._file.fileno(), line) :]
+            write_all(self._file.fileno(), self._line(happening) + b"\n")
         except OSError as error:
             say(f"the log {self._path} ends: {error.strerror}")
             self.close()

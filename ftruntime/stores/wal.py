@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from ftruntime.system.files import flush
+from ftruntime.system.files import flush, write_all
 from ftruntime.system.formats import refusal
 
 FORMAT: Final = 1
@@ -158,10 +158,3 @@ def record_at(content: bytes, at: int) -> bytes | None:
 
 def _packed(body: bytes) -> bytes:
     return HEAD.pack(len(body), zlib.crc32(body)) + body
-
-
-def write_all(file: int, content: bytes) -> None:
-    """Write all of ``content``. On a full disk a write is short, and only the next one raises OSError."""
-    view = memoryview(content)
-    while view:
-        view = view[os.write(file, view) :]

@@ -84,6 +84,13 @@ def write_atomic(path: Path, content: bytes) -> None:
         raise
 
 
+def write_all(file: int, content: bytes) -> None:
+    """Write all of ``content``. On a full disk a write is short, and only the next one raises OSError."""
+    view = memoryview(content)
+    while view:
+        view = view[os.write(file, view) :]
+
+
 def remove_result(path: Path | None) -> None:
     """Delete an earlier output, which must not pass for the next. ``/dev/stdout`` and links to it stay."""
     if path is not None and path.is_file():
