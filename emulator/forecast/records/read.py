@@ -276,9 +276,8 @@ def _dated(rows: Sequence[Row], times: str, log: _Log) -> list[HostFailure]:
 
 def _paired(rows: list[HostFailure], hints: Hints) -> Paired:
     """Join the start and end rows of failures, unless the rows carry their own end or repair time."""
-    if not rows or (not hints.ends and hints.columns.state == ()):
-        return Paired(rows)
-    if not hints.ends and any(row.repair_seconds is not None for row in rows):
+    needs_no_ends = hints.columns.state == () or any(row.repair_seconds is not None for row in rows)
+    if not rows or (needs_no_ends and not hints.ends):
         return Paired(rows)
     found = paired(rows, listed(hints.ends))
     if hints.ends and not found.ends:
