@@ -47,6 +47,7 @@ from ._job_shares import data_ranks, job_shares
 from ._start_phase import Phase, own_phase
 from ._timed_all_reduce import TimedAllReduce
 from ._usual_steps import UsualSteps
+from ._without_values import keep_weight_of_loss
 from .loop_end import loop_end
 from .placeholder_ranks import Pass
 from .progress import busy_file
@@ -175,7 +176,7 @@ class DryRunExecution(Execution):
         if (own := parts[self.me.position]) != layout.batch_index:
             machine.warn(f"it reads share {layout.batch_index} of the samples, and its mesh says share {own}")
         if (totals := body._form.totals) and sum(totals.bucket_bytes) > machine.compute_bytes:
-            vars(body)["_tally"] = lambda batches: None  # they are summed in a tensor without values
+            keep_weight_of_loss(totals)
         if isinstance(feed, IteratedFeed):
             self._unfold_second_share(feed, parts)
             self._watch_stream(body, layout.batch_ranks, feed)

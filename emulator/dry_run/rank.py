@@ -240,6 +240,7 @@ def _adapt_trainer(machine: Machine) -> None:
     from ftruntime.train.job import Job
     from ftruntime.train.model import shards
 
+    from ._without_values import spare_unmeasured
     from .execution import DryRunExecution
 
     DryRunExecution.dry_run = dry_run = _settings()
@@ -249,6 +250,7 @@ def _adapt_trainer(machine: Machine) -> None:
         vars(_sampler_shares)["note_single_share"] = partial(machine.substitute, "sampler shares", instead)
     DryRunExecution.scratch = scratch = dry_run.folder.absolute() / SCRATCH
     Job.execution = DryRunExecution
+    spare_unmeasured(machine)
     # The checker recomputes only the placeholder ranks' hashes, and BLAKE2b is slow for a real model's shard.
     vars(rank_state)["AUDIT_HASH"] = xxhash.xxh3_64
     vars(shards)["gathered"] = DryRunExecution.gather_shares  # a ``Job`` asks before it has an execution

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import torch
-from torch import Tensor, is_tensor
+from torch import Tensor
 
 from ftruntime.train._torch_patches import after_pipeline_loss
 from ftruntime.train.state.seeds import random_state_kept
@@ -43,12 +43,11 @@ def growth_of(loss: Tensor, loss_fn: Callable[[Any, Any], Tensor], output: Any, 
     """Return by which factor ``loss_fn`` grows when the first sample is given twice, or NaN if unknown.
     One sample needs little memory, and an eager call leaves the compiled function as it is."""
 
-    def loss_of(copies: int, output: Any = output) -> float:
-        given = tree_map(lambda t: torch.cat([t[:1]] * copies) if is_tensor(t) else t, (output, target))
+    def loss_of(copies: int) -> float:
+        given = tree_map(
+            lambda one: torch.cat([one[:1]] * copies) if isinstance(one, Tensor) else one, (output, target)
+        )
         return float(loss_fn(*given))
-
-    def other(one: Any) -> Any:  # not random, since a DTensor's generator may need a collective
-        return torch.ones_like(one[:1]).cumsum(-1).sin().abs().to(one.dtype) if is_tensor(one) else one
 
     with suppress(Exception):  # whatever the script's function makes of another shape
         # A mean that is multiplied by a fixed size of the microbatch is a sum, and would not grow.
@@ -61,6 +60,5 @@ def growth_of(loss: Tensor, loss_fn: Callable[[Any, Any], Tensor], output: Any, 
         torch.compiler.set_stance("force_eager"),
         random_state_kept(loss.device),
     ):
-        if (twice := loss_of(2)) != loss_of(2, tree_map(other, output)):  # a dry run may compute neither
-            return twice / loss_of(1)
+        return loss_of(2) / loss_of(1)
     return float("nan")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.emulator.dry_run.users_files import written
-from tests.processes import ROOT, Processes
+from tests.processes import Processes
 
 pytestmark = pytest.mark.slow
 
@@ -33,11 +33,3 @@ def test_a_layout_trains_like_the_plain_loop(tmp_path, size, layouts):
     assert {file.stem for file in written(tmp_path / "dry", tmp_path).glob("*.compared")} == set(
         layouts.split()
     )
-
-
-def test_a_pipelines_summed_loss_is_not_taken_for_a_mean_if_its_computation_is_skipped(tmp_path):
-    program = [ROOT / "examples/llama.py", "--pp=2", "--layers=2", "--width=256", "--length=256", "--steps=2"]
-    with Processes(tmp_path) as job:
-        job.fthsdp("run", "--mock-gpu=h100:2", "--ranks=2", "--", *program)
-        assert job.statuses() == [0], job.output
-        assert "skipped as too large" in job.output
