@@ -1,6 +1,7 @@
 """A job without a Trainer must resume with exactly the state that it saved, however its sums round."""
 
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from conformance.crashtest.findings import Aspect
 
 pytestmark = pytest.mark.slow
 SCRIPTS = Path(__file__).parent / "scripts"
-JOB = "torchrun --standalone --nproc-per-node 3 resumed.py"
+JOB = f"{sys.executable} -m torch.distributed.run --standalone --nproc-per-node 3 resumed.py"
 AFTER_THE_SAVE = [{"kind": "job_killed", "step": 4, "point": "compute.launch"}]  # which loses no step
 A_STEP_LATER = [{"kind": "job_killed", "step": 5, "point": "compute.launch"}]
 

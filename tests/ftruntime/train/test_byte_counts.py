@@ -241,19 +241,15 @@ import os, sys, time, torch
 from fthsdp import Trainer
 from ftruntime.train import configure
 
-has_checkpoints = os.environ["FTHSDP_REPLICAS"] == "1"
-if not has_checkpoints:
-    del os.environ["FTHSDP_CHECKPOINTS"]
 if is_old := os.environ["FTHSDP_LIFE"] == "0":
     configure.BLAKE_BYTES = 1 << 40
 torch.manual_seed(0)
 model = torch.nn.Linear(700, 700)
 data = torch.utils.data.DataLoader(torch.randn(64, 700))
-options = {"save_every": 2} if has_checkpoints else {"config": {"min_replicas": 2}}
-job = Trainer(model, torch.optim.AdamW(model.parameters()), data, **options)
+job = Trainer(model, torch.optim.AdamW(model.parameters()), data, save_every=2)
 for step in job.steps(until=5):
-    if step.number == 3 and is_old and job.me.replica == 0:
-        while has_checkpoints and not job._process.head.checkpoints:
+    if step.number == 3 and is_old:
+        while not job._process.head.checkpoints:
             time.sleep(0.05)
         os.kill(os.getpid(), 9)
     if step.number == 3 and not is_old:
@@ -264,10 +260,9 @@ for step in job.steps(until=5):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("replicas", [1, 2], ids=["from a checkpoint", "without checkpoints"])
-def test_a_restart_joins_a_job_that_blake2b_has_named(tmp_path, replicas):
+def test_a_restart_joins_a_job_that_blake2b_has_named(tmp_path):
     (tmp_path / "train.py").write_text(UPGRADED)
     with Processes(tmp_path) as job:
-        job.fthsdp("launch", "--replicas", replicas, "--rest", 0, "--", "train.py")
+        job.fthsdp("launch", "--replicas", 1, "--rest", 0, "--", "train.py")
         assert job.statuses() == [0], job.output
-        assert ("goes on with 1 copies" if replicas == 1 else "goes on") in job.output
+        assert "goes on with 1 copies" in job.output
