@@ -54,7 +54,6 @@ class Simulator:
             server.stdin.flush()
             return msgspec.json.decode(server.stdout.readline(), type=Outcome)
         except BaseException as error:  # also after Ctrl-C, or the next history would get this one's answer
-            os.killpg(server.pid, signal.SIGKILL)
             self.close()
             if isinstance(error, OSError | msgspec.DecodeError):
                 raise SimulatorError("the simulator's process has ended: see its error above") from None
@@ -74,5 +73,6 @@ class Simulator:
 
     def close(self) -> None:
         while self._servers:
-            with contextlib.suppress(BrokenPipeError), self._servers.popitem()[1]:
-                pass  # leaving the block closes the pipes, and waits
+            # Leaving the block closes the pipes, and waits. A fork of this process may keep them open.
+            with contextlib.suppress(BrokenPipeError), self._servers.popitem()[1] as server:
+                os.killpg(server.pid, signal.SIGKILL)

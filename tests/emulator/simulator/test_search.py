@@ -1,5 +1,6 @@
 """The seeded search, its replay, and what it draws."""
 
+import os
 from contextlib import closing
 from itertools import count, islice
 from typing import get_args
@@ -96,3 +97,11 @@ def test_reducing_keeps_only_what_the_first_finding_needs():
     faults = fault("crash", rank=[1, 1]), fault("job_killed", calls=3), fault("notice")
     large = job(*faults, replicas=2, ranks=2, save_s=5, settings={"checkpoint_every": 2, "fan_out": 2})
     assert reduced(large, run) == job(fault("job_killed"), settings={"checkpoint_every": 2})
+
+
+def test_a_simulator_closes_although_a_fork_holds_its_pipes():
+    simulator = Simulator()
+    server = simulator._start("driver")
+    with open(os.dup(server.stdin.fileno()), "wb"):
+        simulator.close()
+    assert server.returncode is not None
