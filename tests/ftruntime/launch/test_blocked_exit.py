@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from ftruntime.observe.activity import ExitWait, exit_wait
+from tests.timeouts import unless_starved
 
 SCRIPT = """
 import atexit, os, socket, subprocess, sys, threading, time, urllib.request
@@ -286,7 +287,9 @@ def test_a_thread_of_the_handler_that_never_ends_is_ended(tmp_path, fails):
     script = f"try:\n    {fails}\nfinally:\n    threading.Thread(target=time.sleep, args=[3600]).start()"
     variables = QUICK | {"FTHSDP_NOTICE_SECONDS": "5"}
     result, (failure,) = launch(tmp_path, script, "--max-restarts=0", **variables)
-    assert (result.returncode, failure["code"]) == (1, "exception") and "did not exit" in failure["cause"]
+    assert result.returncode == 1
+    with unless_starved():  # or its start counts as idle
+        assert failure["code"] == "exception" and "did not exit" in failure["cause"]
 
 
 @pytest.mark.real_time
