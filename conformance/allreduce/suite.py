@@ -403,6 +403,7 @@ class AllReduceConformance(Conformance):
             retry = ring.requests(grads, events=events)
             ring.note(f"they use the memory of the failed round's gradients, and bucket 2 of {late} comes")
             started = ring.start({me: one._replace(grads=failed[me].grads) for me, one in retry.items()})
+            time.sleep(DELAY_S)  # so that the next round has begun
             its_events.append(None)
             time.sleep(DELAY_S)
             events.append(None)
