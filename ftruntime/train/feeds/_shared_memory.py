@@ -117,7 +117,7 @@ def _restore_array(holder: Any, array: Any, view: Any) -> None:
 
 
 def _call_reading(proxy: Any, method: str, *arguments: Any) -> Any:
-    if method in ("set", "__setitem__", "__setattr__", "update"):
+    if method in ("set", "__setitem__", "__setattr__", "update", "append", "extend", "insert", "add"):
         raise SharedWriteError(_WRITES.format("an object of a multiprocessing.Manager"))
     return type(proxy)._callmethod(proxy, method, *arguments)
 

@@ -362,6 +362,17 @@ def test_an_epoch_that_writes_to_numpys_or_a_managers_shared_memory_is_refused(u
         confirmed(loader)
 
 
+@pytest.mark.parametrize("method", ["append", "extend"])
+def test_an_epoch_that_adds_to_a_managers_list_is_refused(method):
+    loader = sharing("tensor", "dataset")
+    with multiprocessing.get_context("fork").Manager() as manager:
+        loader.dataset.rows = rows = manager.list()
+        loader.dataset.set_epoch = lambda epoch: getattr(rows, method)([epoch])
+        with pytest.raises(ConfigError, match="one worker would change the rows of another"):
+            confirmed(loader)
+        assert not len(rows)
+
+
 @pytest.mark.parametrize("place", ["two objects", "a dict", "the module"])
 def test_an_epoch_that_writes_to_a_raw_value_which_no_copy_can_replace_is_refused(place, monkeypatch):
     loader, value = sharing("tensor", "dataset"), SPAWN.RawValue("i")
