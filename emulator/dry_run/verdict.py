@@ -188,9 +188,8 @@ def check_job(dry_run: DryRunSettings, status: int) -> Checked:
     at_saves = (f for at, f in enumerate(dry_run.faults) if f.point in SAVE_POINTS and has_struck(folder, at))
     must_return = dry_run.targets.difference(*(victims(fault, dry_run.shape) for fault in at_saves))
     for replica in sorted(must_return.intersection(verdict.result.evidence.unreturned)):
-        problems.append(
-            f"replica {replica} never trained again; if the job ended first, move the fault earlier"
-        )
+        remedy = "if the job ended first, move the fault earlier"
+        problems.append(f"replica {replica} never trained again; {remedy}")
     firsts = [found.violations[0].message for found in verdict.result.invariants.values() if found.violations]
     evidence = verdict.result.evidence
     untested = untested_gradients(evidence)
