@@ -5,7 +5,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, zeros_like
 
 from ftruntime.train.loop import pipeline_loss
 from ftruntime.train.state import buffers
@@ -21,8 +21,12 @@ def spare_unmeasured(machine: Machine) -> None:
         before, found = machine.skipped, measure(*given)
         return found if machine.skipped == before else harmless
 
+    def extends(*pair: Tensor, compare: Callable[..., bool] = buffers._extends) -> object:
+        is_exact = all(machine.access(one).exact for one in pair)  # a small table may come from a large one
+        return unless_skipped(compare, True, *(pair if is_exact else map(zeros_like, pair)))
+
     vars(pipeline_loss)["growth_of"] = partial(unless_skipped, pipeline_loss.growth_of, 2.0)
-    vars(buffers)["_extends"] = partial(unless_skipped, buffers._extends, True)
+    vars(buffers)["_extends"] = extends
 
 
 def keep_weight_of_loss(totals: TotalsFormat) -> None:

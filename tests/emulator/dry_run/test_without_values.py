@@ -9,15 +9,22 @@ SCRIPT = """
 import torch
 from fthsdp import Trainer, local_device
 
+def rotary(length, device):  # the result is small enough to have values, but its angles are not
+    angles = torch.outer(torch.arange(length, device=device).float(), torch.arange(128.0, device=device))
+    return angles.cos().bfloat16()
+
 class Model(torch.nn.Linear):
     def forward(self, x):
         if len(self.table) < 5000:
             self.table = torch.arange(5000 * 128.0, device=x.device).view(-1, 128)
-        return super().forward(x) * self.mask[0, 0]
+            self.rotary = rotary(4096, x.device)
+        return super().forward(x) * self.mask0[0, 0]
 
 torch.manual_seed(0)
 model = Model(4, 4)
-model.register_buffer("mask", torch.ones(1024, 1024).tril())
+for layer in range(6):  # a single large one would count as constant, and not travel with the loss
+    model.register_buffer(f"mask{layer}", torch.ones(256, 256).tril())
+model.register_buffer("rotary", rotary(1024, "cpu"), persistent=False)
 model.register_buffer("table", torch.arange(4096 * 128.0).view(-1, 128), persistent=False)
 model.to(local_device())
 
@@ -27,6 +34,7 @@ def after_update(update):
 
 optimizer = torch.optim.AdamW(model.parameters())
 job = Trainer(model, optimizer, torch.utils.data.DataLoader(torch.randn(32, 4), 2), after_update=after_update)
+assert sum(job.trainee._totals.bucket_bytes) > 1 << 20
 for step in job.steps(until=6):
     for x in step:
         step.backward(model(x.to(local_device())).square().mean())
