@@ -8,7 +8,6 @@ import itertools
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import torch
@@ -187,10 +186,12 @@ def case_the_profiler_sees_the_collectives_of_nccl():
 def case_the_pollers_of_a_group_preempt_no_thread_and_the_program_keeps_its_policy():
     store, usual = dist.HashStore(), os.sched_getscheduler(0)
     with ThreadPoolExecutor(1) as other:
+        other.submit(int).result()
+        before = set(os.listdir("/proc/self/task"))  # older torch gives its pollers no name
         groups = other.submit(dist.ProcessGroupNCCL, store, 1, 2), dist.ProcessGroupNCCL(store, 0, 2)
-    tasks = Path("/proc/self/task").iterdir()
-    pollers = [int(task.name) for task in tasks if (task / "comm").read_text().startswith("gloo_tcp")]
-    assert [os.sched_getscheduler(poller) for poller in pollers] == [os.SCHED_BATCH] * len(groups)
+    started = set(os.listdir("/proc/self/task")) - before
+    assert len(started) >= len(groups)
+    assert {os.sched_getscheduler(int(thread)) for thread in started} == {os.SCHED_BATCH}
     assert os.sched_getscheduler(0) == usual
 
 
