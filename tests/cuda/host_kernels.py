@@ -14,3 +14,14 @@ library = torch.library.Library("aten", "IMPL")
 with warnings.catch_warnings(action="ignore"):
     for name, kernel in KERNELS.items():
         library.impl(name, kernel, "CUDA")
+
+
+def copy_(into, source, non_blocking=False, copy=torch.Tensor.copy_):
+    """A copy between types is a kernel too. One within a type is the driver's, which the stand-in does."""
+    if into.is_cuda and source.is_cuda and into.dtype != source.dtype:
+        source = source.cpu().to(into.dtype)
+    return copy(into, source, non_blocking)
+
+
+torch.Tensor.copy_ = copy_
+torch.Tensor.bfloat16 = lambda x: torch.empty_like(x, dtype=torch.bfloat16).copy_(x)

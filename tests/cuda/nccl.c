@@ -119,17 +119,24 @@ void offer_addends(Sum* sum) {
   fclose(file);
 }
 
+static unsigned short nearest_bfloat16(float value) {
+  unsigned bits;
+  memcpy(&bits, &value, sizeof bits);
+  return value != value ? 0x7FC0 : (bits + 0x7FFF + (bits >> 16 & 1)) >> 16;  // a tie goes to the even one
+}
+
 void add_up(Sum* sum) {
   float value, *totals = calloc(sum->count + 1, sizeof(float));
   for (int rank = 0; rank < sum->group->size; rank++) {
     FILE* file = addends_of(sum, rank, "r");
-    for (long i = 0; i < sum->count && fread(&value, sizeof value, 1, file); i++) totals[i] += value;
+    for (long i = 0; i < sum->count && fread(&value, sizeof value, 1, file); i++)
+      totals[i] = rank ? totals[i] + value : value;  // a sum that began with 0 would lose -0
     fclose(file);
   }
   for (long i = 0; i < sum->count; i++) {
     if (sum->type == FLOAT32) ((float*)sum->values)[i] = totals[i];
     else if (sum->type == FLOAT16) ((_Float16*)sum->values)[i] = totals[i];
-    else memcpy((short*)sum->values + i, (short*)(totals + i) + 1, sizeof(short));
+    else ((unsigned short*)sum->values)[i] = nearest_bfloat16(totals[i]);
   }
   free(totals);
 }
