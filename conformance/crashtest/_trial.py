@@ -88,9 +88,9 @@ class Trial(CrashTest):
             tolerance = self.judge.tolerance(True)
             verdict.findings, equal = compare_with_plain_loop(self.recipe, history, tolerance)
             self.report.reference += equal
-            # A stream that lags, or an order to skip, changes which samples come together.
-            is_in_order = self.recipe.batch == "constant" or self.recipe.has(*SHARDS) or not run.faults
-            if is_in_order and not (verdict.findings or run.has_skipped):
+            # A stream that lags after a fault or a pause, or a skip, changes which samples come together.
+            may_lag = self.recipe.batch != "constant" and (run.faults or self.recipe.has("swap"))
+            if (self.recipe.has(*SHARDS) or not may_lag) and not (verdict.findings or run.has_skipped):
                 verdict.findings = compare_samples(self.recipe, history)
         verdict.findings += [] if why_unfinished(run) else self._bad_ending(run, len(history.steps))
         return verdict
