@@ -25,6 +25,8 @@ EPOCHS: Final = 2
 EPOCH_SAMPLES: Final = 53  # a prime, so that the last batch is short
 # Their gradients depend on how ranks share the weight of a microbatch, which one process cannot show.
 NOT_LINEAR: Final = ("balanced", "clamped")
+# Their gradients depend on which samples share a microbatch. With ``bytes``, a rank's whole share is one.
+BY_MICROBATCH: Final = ("unused", "batch_norm")
 # Map-style data of which no sample comes twice in a job; then other map-style data; then the rest.
 PLAIN_DATA: Final = ("loader", "shuffled", "workers", "mixture", "subset", "distributed")
 DATA: Final = (
@@ -142,11 +144,8 @@ def _draw(decks: _Decks, clusters: Sequence[str]) -> Recipe:
     )
     habit = "none" if plain else draw("habit", HABITS, but=never)
     is_even = layout == "single" and data not in ("ramp", "list", "uneven", "bytes")
-    model = (
-        "mlp"
-        if plain or habit in SIMPLE
-        else draw("model", MODELS, but=("unlisted", *NOT_LINEAR * (not is_even or "scaler" in habit)))
-    )
+    unfit = ("unlisted", *NOT_LINEAR * (not is_even or "scaler" in habit), *BY_MICROBATCH * (data == "bytes"))
+    model = "mlp" if plain or habit in SIMPLE else draw("model", MODELS, but=unfit)
     optimizer = draw(
         "optimizer", OPTIMIZERS[:-2], OPTIMIZERS[:2] * (split or habit in SIMPLE or cluster == "gpu")
     )
