@@ -25,7 +25,11 @@ LOSS = "        step.backward((model(x) - x).square().mean()"
 # The edits of the script, and a part of the finding.
 MISTAKES = {
     "a warm-up that counts the batches of its process": (
-        {"for step in": "seen = 0\nfor step in", LOSS: f"        seen += 1\n{LOSS} * min(1, seen / 20)"},
+        {
+            "save_every=2": 'save_every=2, may_reset=["seen"]',  # or the Trainer would refuse the script
+            "for step in": "seen = 0\nfor step in",
+            LOSS: f"        seen += 1\n{LOSS} * min(1, seen / 20)",
+        },
         "gradient",
     ),
     "data whose order depends on the start": (
