@@ -26,9 +26,11 @@ from .content import objects_near
 VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Array``
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
 _MOST_ITEMS: Final = 1024  # a larger container holds samples, and no epoch
+_PUTS: Final = "set(_.+)?|__set.+|__i(?!ter).+|.*update|append|extend|insert|add"  # methods of a Manager
+_MOVES: Final = "__del.+|pop|popitem|remove|discard|clear|sort|reverse"
 _WRITES: Final = (
-    "each epoch writes to {}, so one worker would change the rows of another: assign a new tensor or value "
-    "in set_epoch, which each worker calls"
+    "set_epoch or the sampler writes to {}, so one worker would change the rows of another: assign a new "
+    "tensor or value in set_epoch, which each worker calls, and write a log to a file"
 )
 
 
@@ -117,8 +119,8 @@ def _restore_array(holder: Any, array: Any, view: Any) -> None:
 
 
 def _call_reading(proxy: Any, method: str, *arguments: Any) -> Any:
-    if method in ("set", "__setitem__", "__setattr__", "update", "append", "extend", "insert", "add"):
-        raise SharedWriteError(_WRITES.format("an object of a multiprocessing.Manager"))
+    if re.fullmatch(f"{_PUTS}|{_MOVES}", method):
+        raise SharedWriteError(_WRITES.format(f"an object of a multiprocessing.Manager by {method}()"))
     return type(proxy)._callmethod(proxy, method, *arguments)
 
 

@@ -54,9 +54,7 @@ def start_method(loader: DataLoader[Any]) -> str:
 def inner_loader(data: object) -> DataLoader[Any] | None:
     """Return the DataLoader with which the pipeline of WebDataset's ``WebLoader`` begins, or else None."""
     stages = getattr(data, "pipeline", None)
-    if isinstance(stages, list) and stages and isinstance(stages[0], DataLoader):
-        return stages[0]
-    return None
+    return stages[0] if isinstance(stages, list) and stages and isinstance(stages[0], DataLoader) else None
 
 
 def tied(worker_init_fn: Callable[[int], None] | None) -> Callable[[int], None]:

@@ -12,6 +12,7 @@ import tempfile
 import time
 from contextlib import closing
 from functools import partial
+from itertools import product
 from multiprocessing.shared_memory import ShareableList, SharedMemory
 from pathlib import Path
 from types import SimpleNamespace
@@ -362,15 +363,27 @@ def test_an_epoch_that_writes_to_numpys_or_a_managers_shared_memory_is_refused(u
         confirmed(loader)
 
 
-@pytest.mark.parametrize("method", ["append", "extend"])
-def test_an_epoch_that_adds_to_a_managers_list_is_refused(method):
-    loader = sharing("tensor", "dataset")
+@pytest.mark.parametrize("content", [[1, 0], {1: 0}], ids=["list", "dict"])
+def test_an_epoch_may_call_only_those_methods_of_a_managers_object_that_leave_it_as_it_is(content):
+    """A plain list or dict shows which calls change it."""
+    loader, kind, tried = sharing("tensor", "dataset"), type(content), set()
     with multiprocessing.get_context("fork").Manager() as manager:
-        loader.dataset.rows = rows = manager.list()
-        loader.dataset.set_epoch = lambda epoch: getattr(rows, method)([epoch])
-        with pytest.raises(ConfigError, match="one worker would change the rows of another"):
-            confirmed(loader)
-        assert not len(rows)
+        loader.dataset.rows = rows = getattr(manager, kind.__name__)(content)
+        for method, given in product(rows._exposed_, [(), (0,), (1,), (1, 5), ([(2, 3)],)]):
+            try:
+                getattr(plain := kind(content), method)(*given)
+            except TypeError, KeyError, ValueError:
+                continue
+            loader.dataset.set_epoch = lambda _, m=method, given=given: getattr(rows, m)(*given)
+            # A new key, such as the epoch, leaves the entries that other workers read.
+            if plain != content and method != "setdefault":
+                tried.add(method)
+                with pytest.raises(ConfigError, match=rf"Manager by {method}\(\), so one worker"):
+                    confirmed(loader)
+            elif method in ("__getitem__", "__iter__", "__len__", "get", "index", "items", "copy"):
+                confirmed(loader)
+        assert rows.copy() == content
+    assert tried >= {"__setitem__", "__delitem__", "pop", "clear", "sort" if kind is list else "update"}
 
 
 @pytest.mark.parametrize("place", ["two objects", "a dict", "the module"])
