@@ -22,7 +22,7 @@ def spare_unmeasured(machine: Machine) -> None:
         return found if machine.skipped == before else harmless
 
     def extends(*pair: Tensor, compare: Callable[..., bool] = buffers._extends) -> object:
-        is_exact = all(machine.access(one).exact for one in pair)  # a small table may come from a large one
+        is_exact = all(machine.access(one).exact for one in pair)  # of placeholders, only the shapes count
         return unless_skipped(compare, True, *(pair if is_exact else map(zeros_like, pair)))
 
     vars(pipeline_loss)["growth_of"] = partial(unless_skipped, pipeline_loss.growth_of, 2.0)

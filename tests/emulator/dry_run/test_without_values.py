@@ -42,7 +42,7 @@ for step in job.steps(until=6):
 
 
 @pytest.mark.parametrize("size", ["--ranks=1", "--replicas=2 --ranks=1 --random-faults=1"])
-def test_a_model_with_a_large_mask_and_a_growing_cache_is_updated(tmp_path, size):
+def test_a_model_with_many_masks_and_a_growing_cache_is_updated(tmp_path, size):
     (tmp_path / "train.py").write_text(SCRIPT)
     with Processes(tmp_path) as job:
         job.fthsdp("run", "--mock-gpu=h100:2", *size.split(), "--folder=dry", "--", "train.py")
