@@ -142,6 +142,15 @@ def kept_variables():
     os.environ.update(before)
 
 
+@pytest.fixture(autouse=True)
+def kept_unpickling():
+    """After a test has imported Megatron-Core, no later one could unpickle a tensor."""
+    own = getattr(storage := sys.modules.get("torch.storage"), "_load_from_bytes", None)
+    yield
+    if own:
+        storage._load_from_bytes = own
+
+
 @pytest.fixture(scope="session", autouse=True)
 def race_log():
     """The file to which mock GPUs in any process add their races. Crash-tested jobs may write in /dev."""

@@ -4,7 +4,6 @@ A plain loop uses one loader for all epochs, and many count their passes or shuf
 a loader that a pass has changed is used again. Any other is built anew, and can thus begin at any epoch.
 """
 
-import pickle
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import count
@@ -19,7 +18,7 @@ from ._generators import ALIKE, Generators, Seeding, SharedGenerators
 from ._pass_state import PassState, persistent_loader
 from ._worker_draws import with_worker_draws
 from .bookmarks import NO_PAST, Past
-from .content import fingerprint, quick_fingerprint, seeded
+from .content import fingerprint, quick_fingerprint, seeded, unpickled
 from .loader_state import resumable, state_of
 from .shards import set_epoch, with_dataset
 from .workers import tie_workers
@@ -121,7 +120,7 @@ class Passes:
             if self.carries:
                 self._watch.begin(epoch)
             if state:
-                self._loader.load_state_dict(pickle.loads(state))
+                self._loader.load_state_dict(unpickled(state))
                 self._is_loading = self.carries
             self._iterator = iter(self._loader)
 

@@ -20,6 +20,7 @@ import torch
 
 from ftruntime.observe import say
 
+from .content import unpickled
 from .damage import SampleError
 from .shard_reader import ShardReader
 from .workers import OpenFile, open_files, tied, unshare
@@ -64,7 +65,7 @@ class BackgroundReader:
             if self._asked is not None:
                 self._answer()
             self._ask(number)
-            return pickle.loads(self._answer())
+            return unpickled(self._answer())
         except EOFError, OSError:
             raise SampleError(f"the reader of another replica's shard ended at batch {number}") from None
 

@@ -2,6 +2,8 @@
 
 import dataclasses
 import hashlib
+import io
+import pickle
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -77,6 +79,19 @@ def _tensor_pieces(tensor: torch.Tensor) -> Iterator[Any]:
     rows_at_once = _PIECE_BYTES * len(tensor) // tensor.nbytes
     for part in torch.split(tensor, rows_at_once) if rows_at_once else tensor.unbind():
         yield from _tensor_pieces(part)
+
+
+def unpickled(content: bytes) -> Any:
+    """Return ``pickle.loads(content)``, also if Megatron-Core has been imported. That makes each pickled
+    tensor ask for a loader with ``weights_only=True``, which torch 2.16 refuses for the format of pickles."""
+    return _Unpickler(io.BytesIO(content)).load()
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("megatron.core.safe_globals", "safe_load_from_bytes"):
+            return lambda content: torch.load(io.BytesIO(content), weights_only=False)
+        return super().find_class(module, name)
 
 
 def objects_near(roots: list[Any]) -> list[Any]:

@@ -23,7 +23,7 @@ from datasets.iterable_dataset import (
     RebatchedArrowExamplesIterable,
 )
 
-from .content import fingerprint
+from .content import fingerprint, unpickled
 
 _DRAWS: Final = 1000  # the library draws so many slots of the buffer at a time
 
@@ -113,7 +113,7 @@ class _SavedBuffer(BufferShuffledExamplesIterable):  # type: ignore[misc]
         the source's next row."""
         if not state["snapshot"]:
             return [], copy.deepcopy(self.generator), ""
-        buffer, generator, source, following = pickle.loads(state["snapshot"])
+        buffer, generator, source, following = unpickled(state["snapshot"])
         self.ex_iterable.load_state_dict(source)
         return buffer, generator, following
 

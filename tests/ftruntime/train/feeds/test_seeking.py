@@ -208,6 +208,41 @@ def test_a_stream_of_datasets_resumes_from_its_state_in_its_plain_order(name, wo
     assert reads < 1500 and "fthsdp" not in capfd.readouterr().err
 
 
+class CountingInATensor(Counting):
+    def __iter__(self):
+        return ({"id": counted(number)} for number in super().__iter__())
+
+    def state_dict(self):
+        return {"done": torch.tensor(self.done)}
+
+    def load_state_dict(self, state):
+        self.done = int(state["done"])
+
+
+@pytest.fixture
+def megatron():
+    """Its import replaces torch's function for pickled tensors, but only once in a process."""
+    torch.storage._load_from_bytes = pytest.importorskip("megatron.core").safe_load_from_bytes
+
+
+@pytest.mark.slow
+def test_beside_megatron_a_survivor_gets_the_batches_of_a_lagging_shard(megatron):
+    test_a_lagging_shard_is_sought_in_another_process_until_its_replica_is_back(0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["state", "shuffle buffer"])
+def test_beside_megatron_a_stream_resumes_from_tensors(megatron, place, tmp_path, capfd):
+    import datasets
+
+    rows = datasets.Dataset.from_dict({"id": range(4000)}).to_iterable_dataset(8).map(counted)
+    rows = rows.map(lambda row: {"id": torch.tensor(row["id"])}).shuffle(seed=1, buffer_size=50)
+    make = lambda: DataLoader(CountingInATensor(size=4000) if place == "state" else rows, 4)  # noqa: E731
+    trained, reads = restarted(make, tmp_path, 13)
+    assert trained == [row for batch in make() for row in batch["id"].tolist()]
+    assert reads < 1500 and "fthsdp" not in capfd.readouterr().err
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("own_loader", [False, True])
