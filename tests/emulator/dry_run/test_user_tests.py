@@ -1,5 +1,6 @@
 """Under ``fthsdp run``, a user's tests get a GPU's verdict, or are skipped and make the run NOT TESTED."""
 
+import os
 import subprocess
 import sys
 
@@ -82,7 +83,9 @@ class Test(unittest.TestCase):
 def run(folder, source, *command):
     (folder / "test_own.py").write_text(START + source)
     words = [sys.executable, "-m", "fthsdp", "run", "--mock-gpu", "h100", "--", *command]
-    done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=600)
+    # Under tox, pytest would write its cache outside the folder, which a dry run refuses.
+    variables = {name: value for name, value in os.environ.items() if name != "TOX_ENV_DIR"}
+    done = subprocess.run(words, cwd=folder, env=variables, capture_output=True, text=True, timeout=600)
     print(done.stdout, done.stderr)
     return done
 
