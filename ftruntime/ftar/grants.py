@@ -39,7 +39,6 @@ class Grants:
     """Tracks which peers may still write remotely into this rank's receive slots and output buffers.
 
     current:  the peer and round that may write into the slots in use, or None if they are free
-    revoked:  how often the slots were replaced because an old write could still reach them
     """
 
     def __init__(self, engine: Engine, clock: Callable[[], float]) -> None:
@@ -48,7 +47,6 @@ class Grants:
         self.current: Writer | None = None
         self.reserved: dict[Writer, torch.Tensor] = {}
         self.spare = [engine.allocate_slots()]  # so that a failure allocates nothing
-        self.revoked = 0
         self._sums: dict[Writer, Sequence[torch.Tensor]] = {}  # these views keep their buffer out of use
         self.draining: dict[Writer, float] = {}  # dead writers, and when their memory is free
 
@@ -70,7 +68,6 @@ class Grants:
         fresh = self.spare.pop(0) if self.spare else self._engine.allocate_slots()
         self.reserved[self.current] = self._engine.swap_receive_slots(fresh)
         self.current = None
-        self.revoked += 1
 
     def release(self, writer: Writer) -> None:
         """Free the memory that was granted to ``writer``, none of whose writes can land here any more."""

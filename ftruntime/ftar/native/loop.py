@@ -110,7 +110,7 @@ def last_ucx_error() -> str:
 
 
 class NativeLoop:
-    """A C++ thread that moves all-reduce chunks over its own transport. See ``on_nixl`` and ``in_memory``."""
+    """A C++ thread that moves all-reduce chunks over its own transport. See ``on_nixl``."""
 
     def __init__(self, handle: int, device_index: int = 0) -> None:
         _call("pace", int(Pace.idle_s * 1e9))
@@ -138,15 +138,6 @@ class NativeLoop:
         if not handle:
             raise WireError(error.value.decode(errors="replace"))
         return cls(handle, max(0, index))
-
-    @classmethod
-    def in_memory(cls, me: MemberId, budget: ctypes.c_int64 | None = None) -> NativeLoop:
-        """Create a loop that connects threads of this process, for tests. ``budget`` delays or fails writes
-        (see memory_transport.h)."""
-        budget = ctypes.c_int64(1 << 62) if budget is None else budget
-        loop = cls(_call("in_memory", agent_name(me).encode(), ctypes.byref(budget)))
-        loop._registered[ctypes.addressof(budget)] = budget
-        return loop
 
     @property
     def card(self) -> bytes:

@@ -13,7 +13,8 @@ from ftruntime.ftar.communicator import Communicator
 from ftruntime.ftar.device.engine import Engine
 from ftruntime.ftar.device.stream import InterpreterStream
 from ftruntime.ftar.exchange import Patience
-from ftruntime.ftar.native.loop import NativeLoop
+from ftruntime.ftar.native.loop import NativeLoop, _call
+from ftruntime.ftar.transport.nixl_wire import agent_name
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
 from ftruntime.seams import Failure, Summing
@@ -22,6 +23,23 @@ from tests.ftruntime.ftar.memory_wire import MemoryWire, Net
 QUICK = Patience(chunk=20.0, kernel=20.0, retries=5)
 UNLIMITED = 1 << 60
 BOUND_S = 180  # whatever happens, no test waits for longer
+
+
+def loop_in_memory(me, budget=None):
+    """A native loop that connects threads of this process. ``budget`` delays or fails writes (see
+    memory_transport.h)."""
+    budget = ctypes.c_int64(UNLIMITED) if budget is None else budget
+    loop = NativeLoop(_call("in_memory", agent_name(me).encode(), ctypes.byref(budget)))
+    loop._registered[ctypes.addressof(budget)] = budget
+    return loop
+
+
+class CountingEngine(Engine):
+    revoked = 0  # how often the slots were replaced because an old write could still reach them
+
+    def swap_receive_slots(self, spare):
+        self.revoked += 1
+        return super().swap_receive_slots(spare)
 
 
 def wait_until(condition):
@@ -107,13 +125,13 @@ class Members:
 
     def add(self, me):
         """A member that all others meet, and that meets them."""
-        engine = Engine(
+        engine = CountingEngine(
             self.stream(self.blocks), self.slots, self.chunk_bytes, self.dtype, blocks=self.blocks,
             threads=32, tile_bytes=self.tile_bytes, wire_dtype=self.wire_dtype,
         )  # fmt: skip
         wire = MemoryWire(self.net, me, engine.sent, engine.received)
         self.budgets[me] = ctypes.c_int64(UNLIMITED)
-        loop = NativeLoop.in_memory(me, self.budgets[me]) if self.loop == "native" else None
+        loop = loop_in_memory(me, self.budgets[me]) if self.loop == "native" else None
         one = Communicator(engine, wire, me, loop=loop, patience=self.patience, quiet=self.quiet)
         for other in self.all.values():
             other.meet(me, one.card)

@@ -27,7 +27,6 @@ from ftruntime.ftar import backends
 from ftruntime.ftar.communicator import Communicator
 from ftruntime.ftar.device import kernel_launcher as launcher
 from ftruntime.ftar.device.engine import Engine
-from ftruntime.ftar.native.loop import NativeLoop
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.protocol.geometry import geometry
 from ftruntime.protocol.ids import MemberId
@@ -35,6 +34,7 @@ from ftruntime.seams import Summing
 from ftruntime.train.model import fsdp
 from ftruntime.train.model.accelerator import OnDevice
 from tests.emulator.gpu.cases import run_cases, sum_as_several_replicas_do
+from tests.ftruntime.ftar.members import loop_in_memory
 from tests.ftruntime.ftar.memory_wire import MemoryWire, Net
 from tests.ftruntime.train import scripts
 
@@ -44,7 +44,7 @@ GPU = torch.device("cuda:0")
 def member(me, net):
     engine = Engine(MockStream(machine, GPU), 4, 1024, device=GPU, blocks=1)
     wire = MemoryWire(net, me, host_view(engine.sent), host_view(engine.received))
-    return Communicator(engine, wire, me, loop=NativeLoop.in_memory(me))
+    return Communicator(engine, wire, me, loop=loop_in_memory(me))
 
 
 def sum_late_gradients(seed):

@@ -155,7 +155,7 @@ def test_members_may_change_between_rounds(ring):
     ids, sizes = members.ids, [4 * 900]
     for round, present in enumerate([ids, ids[1:], (ids[0], ids[2], ids[3]), ids[2:], ids], start=1):
         members.check(members.reduce(round, sizes, members=present, seed=round))
-    assert [one.grants.revoked for one in members.all.values()] == [0] * 4, (
+    assert [one.engine.revoked for one in members.all.values()] == [0] * 4, (
         "nothing went wrong, so nothing is taken away"
     )
 
@@ -184,7 +184,7 @@ def test_nothing_is_allocated_after_the_first_round(ring, monkeypatch):
     others = (members.ids[0], members.ids[2])
     members.check(members.reduce(3, sizes, members=others, watch=Allocations))
     grants = members.all[others[1]].grants
-    assert grants.revoked == 1 and len(grants.spare) + len(grants.reserved) == 1
+    assert members.all[others[1]].engine.revoked == 1 and len(grants.spare) + len(grants.reserved) == 1
     assert not Allocations.made
 
 

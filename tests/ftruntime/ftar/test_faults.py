@@ -194,7 +194,7 @@ def test_a_stalled_member_is_left_out_and_corrupts_nothing_when_it_resumes(ring,
     late.start()
     members.check(members.reduce(2, SIZES, members=survivors, seed=2))
     late.join()
-    assert others[1].me == right and others[1].grants.revoked <= 1
+    assert others[1].me == right and others[1].engine.revoked <= 1
     members.check(members.reduce(3, SIZES, members=members.ids, seed=3))
 
 
@@ -206,7 +206,7 @@ def test_revoked_slots_are_reused_once_their_writer_releases_them(ring):
     time_out(members)
     survivors = (MemberId(0, 1), MemberId(2, 1))
     members.check(members.reduce(2, SIZES, members=survivors, seed=2))
-    if right.grants.revoked:
+    if right.engine.revoked:
         right._handle_outside_round(Gone(victim, "NIXL_ERR_BACKEND"))
         assert len(right.grants.reserved) == 1 and not right.grants.spare, (
             "who is cut off may still write there"

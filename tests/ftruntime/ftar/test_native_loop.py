@@ -62,7 +62,8 @@ def test_registered_sums_on_nixl_over_tcp(monkeypatch):
     """As between hosts without RDMA, where a write lands only while its receiver polls."""
     pytest.importorskip("nixl")
     monkeypatch.setenv("UCX_TLS", "tcp")
-    monkeypatch.setattr(NativeLoop, "in_memory", lambda me, _: NativeLoop.on_nixl(me, torch.device("cpu")))
+    on_nixl = lambda me, _: NativeLoop.on_nixl(me, torch.device("cpu"))  # noqa: E731
+    monkeypatch.setattr("tests.ftruntime.ftar.members.loop_in_memory", on_nixl)
     with ring(3, chunk_bytes=1 << 16) as members:
         for round, present in enumerate([(A, B, C), (A, C), (A, B, C)], start=1):
             members.check(members.reduce(round, [1 << 20, 12], members=present, seed=round))

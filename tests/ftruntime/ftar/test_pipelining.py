@@ -11,10 +11,10 @@ from ftruntime.ftar import communicator
 from ftruntime.ftar.communicator import Communicator
 from ftruntime.ftar.device.engine import Engine
 from ftruntime.ftar.device.processor import CpuStream
-from ftruntime.ftar.native.loop import NativeLoop
 from ftruntime.protocol.config import Ftar
 from ftruntime.protocol.geometry import Geometry
 
+from .members import loop_in_memory
 from .memory_wire import MemoryWire, Net
 
 
@@ -38,7 +38,7 @@ def test_both_loops_sum_pipelined_chunks(native, monkeypatch):
     def join(me, dtype):
         engine = Engine(CpuStream(), 8, 1 << 20, dtype, blocks=1)
         wire = MemoryWire(net, me, engine.sent, engine.received)
-        return Communicator(engine, wire, me, loop=NativeLoop.in_memory(me) if native else None)
+        return Communicator(engine, wire, me, loop=loop_in_memory(me) if native else None)
 
     ring = Ring(join, 3, "float32")
     ring.check([0, 1, 2], (500_003, 5, 250_001))
