@@ -225,7 +225,7 @@ class ShardSeeds:
     def _remember(self, reading: _Reading, own: Library) -> None:
         """Keep what the first two data-parallel ranks have read of their shards, each with its own seed."""
         for shard in (0, 1):
-            if found := first_given(_encoded(reading) if self.part == shard else ""):
+            if found := first_given(msgspec.json.encode(reading).decode() if self.part == shard else ""):
                 key = shard, Seeding(shard, own), _BATCHES
                 self._readings.setdefault(key, msgspec.json.decode(found.value, type=_Reading))
 
@@ -325,12 +325,8 @@ class ShardSeeds:
     def _of_part(self, part: int, own: Any, kind: Any) -> Any:
         """Return at all ranks the value ``own`` of the data-parallel rank ``part``. The others have read
         their loaders too, since these may use collectives. A dry run may have no process for that rank."""
-        found = first_given(_encoded(own) if self.part == part else "")
+        found = first_given(msgspec.json.encode(own).decode() if self.part == part else "")
         return of_first_rank(own) if found is None else msgspec.json.decode(found.value, type=kind)
-
-
-def _encoded(value: Any) -> str:
-    return msgspec.json.encode(value).decode()
 
 
 def _named(libraries: Library) -> str:
