@@ -46,7 +46,8 @@ REFUSED = {
         MEANT,
     ),
     "SyncBatchNorm": (1, "model.append(torch.nn.SyncBatchNorm(4, affine=False))", "pass", "'1'", MEANT),
-    "only the main rank": (1, "best = math.inf", BEST, " best, which", "options['may_reset'] = ['best']"),
+    # Which of two checks finds it depends on whether the main replica had time for a warm-up.
+    "only the main rank": (1, "best = math.inf", BEST, "=['best']", "options['may_reset'] = ['best']"),
 }
 
 
