@@ -144,7 +144,7 @@ def kept_variables():
 
 @pytest.fixture(autouse=True)
 def kept_unpickling():
-    """After a test has imported Megatron-Core, no later one could unpickle a tensor."""
+    """Restore torch's loader, or after a test has imported Megatron-Core, none could unpickle a tensor."""
     own = getattr(storage := sys.modules.get("torch.storage"), "_load_from_bytes", None)
     yield
     if own:

@@ -89,9 +89,10 @@ def unpickled(content: bytes) -> Any:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) == ("megatron.core.safe_globals", "safe_load_from_bytes"):
+        found = super().find_class(module, name)
+        if getattr(found, "__name__", "") == "safe_load_from_bytes":  # also under the name of torch's loader
             return lambda content: torch.load(io.BytesIO(content), weights_only=False)
-        return super().find_class(module, name)
+        return found
 
 
 def objects_near(roots: list[Any]) -> list[Any]:

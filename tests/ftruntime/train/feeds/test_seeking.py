@@ -2,6 +2,7 @@
 
 import errno
 import multiprocessing
+import pickle
 import random
 import socket
 import time
@@ -13,6 +14,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from ftruntime.protocol.ledger import SampleRange
 from ftruntime.train.feeds import Sharded
+from ftruntime.train.feeds.content import unpickled
 from tests.ftruntime.train.feeds.fed import FedJob
 from tests.ftruntime.train.feeds.test_iterated_feed import Counting, sharded
 
@@ -223,6 +225,13 @@ class CountingInATensor(Counting):
 def megatron():
     """Its import replaces torch's function for pickled tensors, but only once in a process."""
     torch.storage._load_from_bytes = pytest.importorskip("megatron.core").safe_load_from_bytes
+
+
+@pytest.mark.slow
+def test_beside_megatron_a_state_from_before_its_import_is_read(request):
+    state = pickle.dumps(torch.arange(3))
+    request.getfixturevalue("megatron")
+    assert unpickled(state).tolist() == [0, 1, 2]
 
 
 @pytest.mark.slow

@@ -364,7 +364,7 @@ def test_an_epoch_that_writes_to_numpys_or_a_managers_shared_memory_is_refused(u
 
 
 @pytest.mark.parametrize("content", [[1, 0], {1: 0}], ids=["list", "dict"])
-def test_an_epoch_may_call_only_those_methods_of_a_managers_object_that_leave_it_as_it_is(content):
+def test_an_epoch_may_call_only_methods_of_a_managers_object_that_leave_its_entries(content):
     """A plain list or dict shows which calls change it."""
     loader, kind, tried = sharing("tensor", "dataset"), type(content), set()
     with multiprocessing.get_context("fork").Manager() as manager:
@@ -375,7 +375,6 @@ def test_an_epoch_may_call_only_those_methods_of_a_managers_object_that_leave_it
             except TypeError, KeyError, ValueError:
                 continue
             loader.dataset.set_epoch = lambda _, m=method, given=given: getattr(rows, m)(*given)
-            # A new key, such as the epoch, leaves the entries that other workers read.
             if plain != content and method != "setdefault":
                 tried.add(method)
                 with pytest.raises(ConfigError, match=rf"Manager by {method}\(\), so one worker"):
@@ -383,6 +382,10 @@ def test_an_epoch_may_call_only_those_methods_of_a_managers_object_that_leave_it
             elif method in ("__getitem__", "__iter__", "__len__", "get", "index", "items", "copy"):
                 confirmed(loader)
         assert rows.copy() == content
+        if kind is dict:  # a new key, such as the epoch, leaves the entries that other workers read
+            loader.dataset.set_epoch = lambda epoch: rows.setdefault(epoch, 5)
+            confirmed(loader)
+            assert rows.copy() == {1: 0, 0: 5}
     assert tried >= {"__setitem__", "__delitem__", "pop", "clear", "sort" if kind is list else "update"}
 
 
