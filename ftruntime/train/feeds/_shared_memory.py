@@ -26,8 +26,8 @@ from .content import objects_near
 VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Array``
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
 _MOST_ITEMS: Final = 1024  # a larger container holds samples, and no epoch
-_PUTS: Final = "set(_.+)?|__set.+|__i(mul|or|xor)__|update|append|extend|insert|add|sort|reverse"
-_DROPS: Final = "__del.+|__i(and|sub)__|(.*difference|intersection)_update|pop|popitem|remove|discard|clear"
+_PUTS: Final = "set(_.+)?|__set.+|__i(?!ter).+|(?!last_|get_).*update|append|extend|insert|add"
+_MOVES: Final = "__del.+|pop|popitem|remove|discard|clear|sort|reverse"
 _WRITES: Final = (
     "set_epoch or the sampler writes to {}, so one worker would change the rows of another: assign a new "
     "tensor or value in set_epoch, which each worker calls, and keep a cache in a plain dict, a log in a file"
@@ -119,7 +119,7 @@ def _restore_array(holder: Any, array: Any, view: Any) -> None:
 
 
 def _call_reading(proxy: Any, method: str, *arguments: Any) -> Any:
-    if re.fullmatch(f"{_PUTS}|{_DROPS}", method):  # setdefault leaves the entries that others read
+    if re.fullmatch(f"{_PUTS}|{_MOVES}", method):  # setdefault leaves the entries that others read
         raise SharedWriteError(_WRITES.format(f"an object of a multiprocessing.Manager by {method}()"))
     return type(proxy)._callmethod(proxy, method, *arguments)
 

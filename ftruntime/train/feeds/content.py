@@ -89,8 +89,8 @@ def unpickled(content: bytes) -> Any:
 
 class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
-        found = super().find_class(module, name)
-        if getattr(found, "__name__", "") == "safe_load_from_bytes":  # also under the name of torch's loader
+        found = None if name == "safe_load_from_bytes" else super().find_class(module, name)  # it imports
+        if getattr(found, "__name__", name) == "safe_load_from_bytes":  # also under the name of torch's own
             return lambda content: torch.load(io.BytesIO(content), weights_only=False)
         return found
 

@@ -5,6 +5,7 @@ import multiprocessing
 import pickle
 import random
 import socket
+import sys
 import time
 
 import pytest
@@ -225,6 +226,17 @@ class CountingInATensor(Counting):
 def megatron():
     """Its import replaces torch's function for pickled tensors, but only once in a process."""
     torch.storage._load_from_bytes = pytest.importorskip("megatron.core").safe_load_from_bytes
+
+
+def test_a_state_from_beside_megatron_is_read_without_it(monkeypatch):
+    state = pickle.dumps(torch.arange(3), protocol=2)  # which has no lengths before names
+    state = state.replace(
+        b"torch.storage\n_load_from_bytes", b"megatron.core.safe_globals\nsafe_load_from_bytes"
+    )
+    monkeypatch.setitem(sys.modules, "megatron.core.safe_globals", None)
+    with pytest.raises(ModuleNotFoundError):
+        pickle.loads(state)
+    assert unpickled(state).tolist() == [0, 1, 2]
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ import time
 from contextlib import closing
 from functools import partial
 from itertools import product
+from multiprocessing.managers import BaseManager
 from multiprocessing.shared_memory import ShareableList, SharedMemory
 from pathlib import Path
 from types import SimpleNamespace
@@ -386,7 +387,35 @@ def test_an_epoch_may_call_only_methods_of_a_managers_object_that_leave_its_entr
             loader.dataset.set_epoch = lambda epoch: rows.setdefault(epoch, 5)
             confirmed(loader)
             assert rows.copy() == {1: 0, 0: 5}
-    assert tried >= {"__setitem__", "__delitem__", "pop", "clear", "sort" if kind is list else "update"}
+    assert tried >= {"__setitem__", "__delitem__", "pop", "clear"}
+    assert tried >= ({"sort", "append", "extend"} if kind is list else {"update"})
+
+
+class Order:
+    def __iadd__(self, rows):
+        pass
+
+    def epoch_update(self, epoch):
+        pass
+
+    def last_update(self, epoch):
+        pass
+
+
+def test_the_methods_of_a_managers_own_class_are_told_apart_by_their_names():
+    class Manager(BaseManager):
+        pass
+
+    Manager.register("Order", Order, exposed=["__iadd__", "epoch_update", "last_update"])
+    loader = sharing("tensor", "dataset")
+    with Manager(ctx=multiprocessing.get_context("fork")) as manager:
+        loader.dataset.order = order = manager.Order()
+        loader.dataset.set_epoch = lambda epoch: order.last_update(epoch)
+        confirmed(loader)
+        for method in ("epoch_update", "__iadd__"):
+            loader.dataset.set_epoch = lambda epoch, method=method: getattr(order, method)(epoch)
+            with pytest.raises(ConfigError, match=rf"Manager by {method}\(\)"):
+                confirmed(loader)
 
 
 @pytest.mark.parametrize("place", ["two objects", "a dict", "the module"])
