@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import coverage
 
-from .recorder import LOGS_VARIABLE, ROOT, unpacked
+from .recorder import LOGS_VARIABLE, ROOT
 
 HERE: Final = Path(__file__).parent
 FOLDERS: Final = ("train", "driver", "ftar")
@@ -48,17 +48,17 @@ def run_suite(log: Path, options: list[str]) -> int:
 
 def convert(log: Path, file: Path) -> None:
     """Write ``log`` as a data file of coverage with a context for each test, and each test's CPU seconds."""
-    arcs: dict[str, dict[str, set[int]]] = defaultdict(lambda: defaultdict(set))
+    arcs: dict[str, dict[str, set[tuple[int, int]]]] = defaultdict(lambda: defaultdict(set))
     seconds: dict[str, dict[str, float]] = defaultdict(dict)
     for test, has_faults, process, used_s, new in map(json.loads, log.read_text().splitlines()):
         seconds[test][process] = used_s
-        for source, packed in new.items():
-            arcs[test if has_faults else test + BASELINE][source].update(packed)
+        for source, pairs in new.items():
+            arcs[test if has_faults else test + BASELINE][source].update(map(tuple, pairs))
     data = coverage.CoverageData(str(file))
     data.erase()
     for context, by_source in arcs.items():
         data.set_context(context)
-        data.add_arcs({source: list(map(unpacked, packed)) for source, packed in by_source.items()})
+        data.add_arcs(by_source)
     totals = {test: round(sum(each.values()), 2) for test, each in seconds.items()}
     file.with_name("cpu_seconds.json").write_text(json.dumps(totals, indent=1))
 

@@ -10,6 +10,7 @@ import ctypes
 import json
 import os
 import re
+import sys
 import threading
 import time
 from collections.abc import Generator
@@ -30,7 +31,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self._tracer: Any = None
-        self._written: dict[str, set[int]] = {}
+        self._written: dict[str, set[tuple[int, int]]] = {}
         self._test: tuple[str, bool] | None = None
         self._began_s = 0.0
         self._has_thread = False
@@ -38,6 +39,7 @@ class Recorder:
 
     def _start(self) -> None:
         self._tracer = coverage.Coverage(None, branch=True, include=f"{ROOT}/ftruntime/*", config_file=False)
+        self._tracer.set_option("run:core", "sysmon")  # the other cores keep their arcs in another form
         self._tracer.start()
 
     def enter_fork(self) -> None:
@@ -95,6 +97,7 @@ class Recorder:
             self._start()
         for arcs in self._tracer._collector.data.values():
             arcs.clear()
+        sys.monitoring.restart_events()  # coverage asks only once for each arc
         self._written, self._test, self._began_s = {}, (test, True), time.process_time()
         try:
             return (yield)
@@ -113,9 +116,3 @@ def pytest_runtest_protocol(item: Any) -> Generator[None, Any, Any]:
 
 
 vars(pytest_runtest_protocol)["pytest_impl"] = {"wrapper": True}  # without importing pytest into each job
-
-
-def unpacked(arc: int) -> tuple[int, int]:
-    """Return the two lines that coverage's tracer has packed into ``arc``."""
-    first, second = arc & 0xFFFFFFF, arc >> 28 & 0xFFFFFFF
-    return -first if arc >> 56 & 1 else first, -second if arc >> 57 & 1 else second
