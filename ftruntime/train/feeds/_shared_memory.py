@@ -7,11 +7,11 @@ change the rows that another is reading.
 import ctypes
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import takewhile
-from multiprocessing.managers import BaseProxy
+from multiprocessing.managers import BaseProxy, SyncManager
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,8 +26,8 @@ from .content import objects_near
 VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Array``
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
 _MOST_ITEMS: Final = 1024  # a larger container holds samples, and no epoch
-_PUTS: Final = "set(_.+)?|__set.+|__i(?!ter).+|(?!last_|get_).*update|append|extend|insert|add"
-_MOVES: Final = "__del.+|pop|popitem|remove|discard|clear|sort|reverse"
+_READERS: Final = {*dir(tuple), *dir(frozenset), *dir(Mapping), "setdefault"}  # which keeps what others read
+_WRITERS: Final = {*dir(list), *dir(dict), *dir(set)} - _READERS | {"set", "__setattr__", "__delattr__"}
 _WRITES: Final = (
     "set_epoch or the sampler writes to {}, so one worker would change the rows of another: assign a new "
     "tensor or value in set_epoch, which each worker calls, and keep a cache in a plain dict, a log in a file"
@@ -119,8 +119,10 @@ def _restore_array(holder: Any, array: Any, view: Any) -> None:
 
 
 def _call_reading(proxy: Any, method: str, *arguments: Any) -> Any:
-    if re.fullmatch(f"{_PUTS}|{_MOVES}", method):  # setdefault leaves the entries that others read
+    if method in _WRITERS:
         raise SharedWriteError(_WRITES.format(f"an object of a multiprocessing.Manager by {method}()"))
+    if not (hasattr(SyncManager, proxy._token.typeid) or method in _READERS or re.match("get|#GET", method)):
+        raise SharedWriteError(_WRITES.format(f"a Manager by {method}() (if that only reads, name it get_*)"))
     return type(proxy)._callmethod(proxy, method, *arguments)
 
 

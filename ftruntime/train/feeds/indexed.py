@@ -4,7 +4,7 @@ data streams."""
 import copy
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import InitVar, dataclass, field
 from functools import partial
 from itertools import chain, groupby
@@ -660,10 +660,8 @@ class IndexedFeed(Feed):
         reader = Prefetcher(
             partial(_hashes, loader.dataset, self._order, batches), loader, self._sets_epochs, 1
         )
-        try:  # only in a worker, since the script's own collator must not advance its generator
+        with closing(reader):  # only in a worker: the script's own collator must not advance its generator
             answers = reader.get([(), first] if loader.num_workers else [()], iter(()))
-        finally:
-            reader.close()
         found: dict[str, str] = answers[0]
         self._is_repeatable = bool(found)
         self._may_differ |= not all(answers[1:])

@@ -1,5 +1,6 @@
 """The workers of a DataLoader live as long as their rank, and each has a dataset of its own."""
 
+import copy
 import mmap
 import multiprocessing
 import os
@@ -391,31 +392,49 @@ def test_an_epoch_may_call_only_methods_of_a_managers_object_that_leave_its_entr
     assert tried >= ({"sort", "append", "extend"} if kind is list else {"update"})
 
 
-class Order:
-    def __iadd__(self, rows):
-        pass
+class Curriculum(list):
+    def update_epoch(self, epoch):
+        self[:] = [epoch]
 
-    def epoch_update(self, epoch):
-        pass
+    put = advance = update_epoch
 
-    def last_update(self, epoch):
-        pass
+    def get_level(self, epoch):
+        return epoch
 
 
-def test_the_methods_of_a_managers_own_class_are_told_apart_by_their_names():
+def test_an_epoch_may_call_only_getters_of_a_managers_own_class():
     class Manager(BaseManager):
         pass
 
-    Manager.register("Order", Order, exposed=["__iadd__", "epoch_update", "last_update"])
+    writers, readers = ["update_epoch", "put", "advance", "__imul__"], ["get_level", "__contains__"]
+    Manager.register("Curriculum", Curriculum, exposed=[*writers, *readers, "__len__"])
     loader = sharing("tensor", "dataset")
     with Manager(ctx=multiprocessing.get_context("fork")) as manager:
-        loader.dataset.order = order = manager.Order()
-        loader.dataset.set_epoch = lambda epoch: order.last_update(epoch)
-        confirmed(loader)
-        for method in ("epoch_update", "__iadd__"):
-            loader.dataset.set_epoch = lambda epoch, method=method: getattr(order, method)(epoch)
+        loader.dataset.curriculum = curriculum = manager.Curriculum()
+        for method in readers:
+            loader.dataset.set_epoch = getattr(curriculum, method)
+            confirmed(loader)
+        for method in writers:
+            loader.dataset.set_epoch = getattr(curriculum, method)
             with pytest.raises(ConfigError, match=rf"Manager by {method}\(\)"):
                 confirmed(loader)
+        loader.dataset.set_epoch = lambda _: copy.deepcopy(curriculum)
+        confirmed(loader)
+        assert len(curriculum) == 0
+
+
+def test_an_epoch_may_use_a_managers_queue_lock_and_event():
+    loader = sharing("tensor", "dataset")
+    with multiprocessing.get_context("fork").Manager() as manager:
+        log, lock, done = loader.dataset.shared = manager.Queue(), manager.Lock(), manager.Event()
+
+        def set_epoch(epoch):
+            with lock:
+                log.put((epoch, done.is_set()))
+
+        loader.dataset.set_epoch = set_epoch
+        confirmed(loader)
+        assert log.get_nowait() == (0, False)
 
 
 @pytest.mark.parametrize("place", ["two objects", "a dict", "the module"])
