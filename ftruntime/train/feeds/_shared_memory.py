@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import takewhile
-from multiprocessing.managers import BaseProxy, SyncManager
+from multiprocessing.managers import BaseProxy
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,8 +26,9 @@ from .content import objects_near
 VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Array``
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
 _MOST_ITEMS: Final = 1024  # a larger container holds samples, and no epoch
-_READERS: Final = {*dir(tuple), *dir(frozenset), *dir(Mapping), "setdefault"}  # which keeps what others read
-_WRITERS: Final = {*dir(list), *dir(dict), *dir(set)} - _READERS | {"set", "__setattr__", "__delattr__"}
+_READERS: Final = {*dir(tuple), *dir(frozenset), *dir(Mapping)} - {"__setattr__", "__delattr__"}
+_HARMLESS: Final = "get.*|#GETVALUE|is_set|wait|setdefault"  # the last leaves the entries that others read
+_NO_ROWS: Final = "(Joinable)?Queue|R?Lock|(Bounded)?Semaphore|Condition|Barrier|Pool|AsyncResult"
 _WRITES: Final = (
     "set_epoch or the sampler writes to {}, so one worker would change the rows of another: assign a new "
     "tensor or value in set_epoch, which each worker calls, and keep a cache in a plain dict, a log in a file"
@@ -119,11 +120,10 @@ def _restore_array(holder: Any, array: Any, view: Any) -> None:
 
 
 def _call_reading(proxy: Any, method: str, *arguments: Any) -> Any:
-    if method in _WRITERS:
-        raise SharedWriteError(_WRITES.format(f"an object of a multiprocessing.Manager by {method}()"))
-    if not (hasattr(SyncManager, proxy._token.typeid) or method in _READERS or re.match("get|#GET", method)):
-        raise SharedWriteError(_WRITES.format(f"a Manager by {method}() (if that only reads, name it get_*)"))
-    return type(proxy)._callmethod(proxy, method, *arguments)
+    """Only its author knows what a method of the script's own class does, so the unknown ones are refused."""
+    if method in _READERS or re.fullmatch(_HARMLESS, method) or re.fullmatch(_NO_ROWS, proxy._token.typeid):
+        return type(proxy)._callmethod(proxy, method, *arguments)
+    raise SharedWriteError(_WRITES.format(f"a Manager by {method}() (if that only reads, name it get_*)"))
 
 
 def copy_of_value(shared: Any, content: Any) -> Any:

@@ -14,7 +14,7 @@ import time
 from contextlib import closing
 from functools import partial
 from itertools import product
-from multiprocessing.managers import BaseManager
+from multiprocessing.managers import SyncManager
 from multiprocessing.shared_memory import ShareableList, SharedMemory
 from pathlib import Path
 from types import SimpleNamespace
@@ -379,7 +379,7 @@ def test_an_epoch_may_call_only_methods_of_a_managers_object_that_leave_its_entr
             loader.dataset.set_epoch = lambda _, m=method, given=given: getattr(rows, m)(*given)
             if plain != content and method != "setdefault":
                 tried.add(method)
-                with pytest.raises(ConfigError, match=rf"Manager by {method}\(\), so one worker"):
+                with pytest.raises(ConfigError, match=rf"Manager by {method}\(\) .*, so one worker"):
                     confirmed(loader)
             elif method in ("__getitem__", "__iter__", "__len__", "get", "index", "items", "copy"):
                 confirmed(loader)
@@ -402,15 +402,15 @@ class Curriculum(list):
         return epoch
 
 
-def test_an_epoch_may_call_only_getters_of_a_managers_own_class():
-    class Manager(BaseManager):
-        pass
-
+@pytest.mark.parametrize("name", ["Curriculum", "Value"])
+def test_an_epoch_may_call_only_getters_of_a_managers_own_class(name, monkeypatch):
+    monkeypatch.setattr(SyncManager, "_registry", SyncManager._registry.copy())
+    monkeypatch.setattr(SyncManager, name, None, raising=False)
     writers, readers = ["update_epoch", "put", "advance", "__imul__"], ["get_level", "__contains__"]
-    Manager.register("Curriculum", Curriculum, exposed=[*writers, *readers, "__len__"])
+    SyncManager.register(name, Curriculum, exposed=[*writers, *readers, "__len__"])
     loader = sharing("tensor", "dataset")
-    with Manager(ctx=multiprocessing.get_context("fork")) as manager:
-        loader.dataset.curriculum = curriculum = manager.Curriculum()
+    with multiprocessing.get_context("fork").Manager() as manager:
+        loader.dataset.curriculum = curriculum = getattr(manager, name)()
         for method in readers:
             loader.dataset.set_epoch = getattr(curriculum, method)
             confirmed(loader)
@@ -423,7 +423,7 @@ def test_an_epoch_may_call_only_getters_of_a_managers_own_class():
         assert len(curriculum) == 0
 
 
-def test_an_epoch_may_use_a_managers_queue_lock_and_event():
+def test_an_epoch_may_use_a_managers_queue_and_lock_and_read_its_event():
     loader = sharing("tensor", "dataset")
     with multiprocessing.get_context("fork").Manager() as manager:
         log, lock, done = loader.dataset.shared = manager.Queue(), manager.Lock(), manager.Event()
@@ -435,6 +435,9 @@ def test_an_epoch_may_use_a_managers_queue_lock_and_event():
         loader.dataset.set_epoch = set_epoch
         confirmed(loader)
         assert log.get_nowait() == (0, False)
+        loader.dataset.set_epoch = lambda _: done.set()
+        with pytest.raises(ConfigError, match=r"Manager by set\(\)"):
+            confirmed(loader)
 
 
 @pytest.mark.parametrize("place", ["two objects", "a dict", "the module"])
