@@ -27,8 +27,8 @@ VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Ar
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
 _MOST_ITEMS: Final = 1024  # a larger container holds samples, and no epoch
 _READERS: Final = {*dir(tuple), *dir(frozenset), *dir(Mapping)} - {"__setattr__", "__delattr__"}
-_HARMLESS: Final = "get.*|#GETVALUE|is_set|wait|setdefault"  # the last leaves the entries that others read
-_NO_ROWS: Final = "(Joinable)?Queue|R?Lock|(Bounded)?Semaphore|Condition|Barrier|Pool|AsyncResult"
+_OF_QUEUES_AND_LOCKS: Final = "put_nowait|qsize|empty|full|acquire|release|locked|wait|is_set|ready"
+_HARMLESS: Final = f"get.*|#GETVALUE|{_OF_QUEUES_AND_LOCKS}|setdefault"  # which leaves what others read
 _WRITES: Final = (
     "set_epoch or the sampler writes to {}, so one worker would change the rows of another: assign a new "
     "tensor or value in set_epoch, which each worker calls, and keep a cache in a plain dict, a log in a file"
@@ -121,7 +121,7 @@ def _restore_array(holder: Any, array: Any, view: Any) -> None:
 
 def _call_reading(proxy: Any, method: str, *arguments: Any) -> Any:
     """Only its author knows what a method of the script's own class does, so the unknown ones are refused."""
-    if method in _READERS or re.fullmatch(_HARMLESS, method) or re.fullmatch(_NO_ROWS, proxy._token.typeid):
+    if method in _READERS or re.fullmatch(_HARMLESS, method) or (method == "put" and hasattr(proxy, "qsize")):
         return type(proxy)._callmethod(proxy, method, *arguments)
     raise SharedWriteError(_WRITES.format(f"a Manager by {method}() (if that only reads, name it get_*)"))
 

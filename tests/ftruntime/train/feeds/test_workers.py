@@ -402,7 +402,7 @@ class Curriculum(list):
         return epoch
 
 
-@pytest.mark.parametrize("name", ["Curriculum", "Value"])
+@pytest.mark.parametrize("name", ["Curriculum", "Value", "Pool"])
 def test_an_epoch_may_call_only_getters_of_a_managers_own_class(name, monkeypatch):
     monkeypatch.setattr(SyncManager, "_registry", SyncManager._registry.copy())
     monkeypatch.setattr(SyncManager, name, None, raising=False)
@@ -430,11 +430,11 @@ def test_an_epoch_may_use_a_managers_queue_and_lock_and_read_its_event():
 
         def set_epoch(epoch):
             with lock:
-                log.put((epoch, done.is_set()))
+                log.put((epoch, done.is_set(), log.qsize()))
 
         loader.dataset.set_epoch = set_epoch
         confirmed(loader)
-        assert log.get_nowait() == (0, False)
+        assert log.get_nowait() == (0, False, 0)
         loader.dataset.set_epoch = lambda _: done.set()
         with pytest.raises(ConfigError, match=r"Manager by set\(\)"):
             confirmed(loader)
