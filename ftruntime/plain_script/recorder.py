@@ -118,6 +118,7 @@ class SaveRecorder:
         self._pid = os.getpid()
         self._resumed = resumed = read_resumed(folder)
         self._has_loaded = False  # what it writes before that, such as its initial weights, is no checkpoint
+        self._unrecorded: set[Path | None] = set()  # such saves: it reads them to copy them, and not to load
         self._count = 0  # the counter's
         self._now = _Save(0, resumed.updates if resumed else 0)
         # The last for which the optimizer's state was taken. Before the first step, no hook shows that.
@@ -162,10 +163,11 @@ class SaveRecorder:
 
     def native_save(self, save: Callable[[Any], object], content: Any, target: Any, is_torch: bool) -> object:
         """Call ``save``, which writes ``content`` to the path or file that it is given, for ``target``."""
-        if not self._is_recording():
-            return save(target)
         is_path = isinstance(target, str | os.PathLike)
         path = _absolute(target if is_path else getattr(target, "name", None))
+        if not self._is_recording():
+            self._unrecorded.add(path)
+            return save(target)
         is_enough = is_torch and self._is_enough(content)
         if path is None:
             if is_enough:
@@ -250,7 +252,7 @@ class SaveRecorder:
         """Note whether the script loads its checkpoint. That matters only before its first step."""
         if self._resumed and not (self._has_loaded or self._now.step) and os.getpid() == self._pid:
             path = _absolute(target)
-            self._has_loaded = path is not None and self._resumed.knows(path)
+            self._has_loaded = path is not None and path not in self._unrecorded and self._resumed.knows(path)
 
     def _is_recording(self) -> bool:
         count = self._counter.count
@@ -276,10 +278,8 @@ class SaveRecorder:
         save = self._save()
         is_taken = save == self._taken
         may_belong = bool(save.step) or self._is_saved_again(path)  # a start may unpack a whole dataset
-        is_named = bool(CHECKPOINT.search(path.name)) or (
-            may_belong and is_taken and os.getpid() == self._pid
-        )
-        is_binary = has_tensors or (is_named and not TEXT.search(path.name))
+        is_named = CHECKPOINT.search(path.name) or (may_belong and is_taken and os.getpid() == self._pid)
+        is_binary = has_tensors or bool(is_named and not TEXT.search(path.name))
         if UNRELATED.search(str(path)) or (LOG_FILE.search(path.name) and not has_tensors):
             return None
         if not (is_binary or (may_belong and save in self._writers)):

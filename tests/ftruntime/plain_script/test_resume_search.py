@@ -23,6 +23,11 @@ def test_histories_that_a_long_search_has_found_end_well():
     assert not search([1101, 1247, 1417, 2317])[1]
 
 
+def test_a_script_that_copies_its_initial_state_before_it_loads_does_not_resume_from_that():
+    counts, failures = search([160, 575, 653, 761, 805])
+    assert not failures and counts["met: a checkpoint that was staged in a temporary folder"] >= 5, failures
+
+
 @pytest.mark.parametrize(
     ("module", "name", "planted", "finding"),
     [
