@@ -376,7 +376,8 @@ def history(seed):
             # With torch.save to a path, a checkpoint of one file is whole at any moment, and is known to be.
             is_plain = (habits.parts, habits.writer, habits.text) == ("one", "path", "{file}")
             is_plain &= not (habits.is_staged and len(finished) < 2)  # its first copy may have been cut off
-            is_plain &= not (habits.is_staged and habits.has_copy)  # last.pt could as well hold other tensors
+            # Nothing shows that a replaced last.pt was only a copy. A first save must not end the job so.
+            is_plain &= habits.saves_first or not (habits.is_staged and habits.has_copy)
             assert not (is_plain and whole & finished), f"ends without need; {where}"
             yield ENDS if whole else ENDS_WITHOUT
             return
