@@ -41,7 +41,7 @@ class EarlyBuckets:
         wanted, ready = self._wanted, self._wanted.ready
         try:
             if self._has_store and ready == len(wanted.sums):
-                self._rendezvous.offer(wanted.round, wanted.members, ready, wanted.given_up)
+                self._rendezvous.say("offer", wanted.round, wanted.members, ready, wanted.given_up)
             elif self._has_store:
                 count = max(ready, self._usual)
                 self._may_start = self._rendezvous.lowest_offer(

@@ -164,12 +164,12 @@ class Watchdog:
             started, finished = works.started, works.finished
             if published != (count := started if is_waiting else 0):
                 published = count
-                self._rendezvous.started(wanted.round, wanted.members, published, wanted.given_up)
+                self._rendezvous.say("started", wanted.round, wanted.members, published, wanted.given_up)
             before, progress = progress, (started, finished, self._computed)
             early = wanted.early()
             if progress == before and not has_ended_pass and 0 < early <= started < len(wanted.sums):
                 has_ended_pass = True
-                self._rendezvous.ended_pass(wanted.round, wanted.members, early, wanted.given_up)
+                self._rendezvous.say("early", wanted.round, wanted.members, early, wanted.given_up)
             is_overdue = progress == before and is_waiting and deadline.has_passed(time.monotonic())
             if (
                 progress != before

@@ -288,7 +288,7 @@ class Collective:
             check_given_up(wanted.given_up)  # the watchdog may have aborted the group
             works.start(partial(self._sum, values, wanted.given_up, may_be_held), connects)
         self._early = wanted.early() or self._early
-        self._rendezvous.submitted(wanted.round, wanted.members, wanted.given_up)
+        self._rendezvous.say("submitted", wanted.round, wanted.members, 0, wanted.given_up)
         idle, finished = 0, works.finished
         while self._check_off(works, wanted.given_up):
             idle, finished = rest(idle if finished == works.finished else 0), works.finished

@@ -349,7 +349,10 @@ def test_a_ring_that_cannot_share_its_counts_sums_after_the_backward_pass(monkey
     library, asked = Spinning(), set()
     monkeypatch.setattr(Rendezvous, "lowest_offer", lowest_offer)
     if cause == "a member of 0.10":
-        monkeypatch.setattr(Rendezvous, "offer", lambda *_: None)
+        say = Rendezvous.say
+        monkeypatch.setattr(
+            Rendezvous, "say", lambda me, word, *rest: word == "offer" or say(me, word, *rest)
+        )
     with library.ring(PATIENCE_S) as ring:
         futures, events = library.begin(ring, [3, BUCKETS, 3])
         until(lambda: asked == {0, 2} and library.started[1] == BUCKETS)
