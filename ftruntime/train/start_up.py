@@ -383,7 +383,7 @@ class StartUp:
         apply_seeds(self._seeds, self._feed, trainee)
         if isinstance(self._feed, IndexedFeed) and resumed.rules and same_data:
             with final_refusals():
-                self._feed.confirm_changes(self._begins_job)
+                self._feed.confirm_changes(self._begins_job, me.replicas * me.ranks > 1)
         config = self._with_data(program, same_data)
         if isinstance(self._feed, IteratedFeed) and self._begins_job and keeps_batch and me.replicas > 1:
             if why := self._feed.slow_takeover():

@@ -13,12 +13,14 @@ from functools import partial
 from itertools import takewhile
 from multiprocessing.managers import BaseProxy
 from pathlib import Path
+from types import FunctionType, MethodType
 from typing import Any, Final
 
 import numpy as np
 import torch
 
 from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.state.reachable import inside
 
 from ._dataset_changes import is_plain, variables_of
 from .content import objects_near
@@ -26,6 +28,7 @@ from .content import objects_near
 VALUES: Final = (ctypes._SimpleCData, ctypes.Array)  # in a ``Value`` or an ``Array``
 _MOST_COPIED_BYTES: Final = 16 << 20  # of one tensor, which is copied whenever an epoch begins
 _MOST_ITEMS: Final = 1024  # a larger container holds samples, and no epoch
+_CALLABLES: Final = (FunctionType, MethodType, partial)  # which hold objects without having attributes
 _READERS: Final = {*dir(tuple), *dir(frozenset), *dir(Mapping)} - {"__setattr__", "__delattr__"}
 _OF_QUEUES_AND_LOCKS: Final = "put_nowait|qsize|empty|full|acquire|release|locked|wait|is_set|ready"
 _HARMLESS: Final = f"get.*|#GETVALUE|{_OF_QUEUES_AND_LOCKS}|setdefault"  # which leaves what others read
@@ -147,6 +150,7 @@ def near_dataset(dataset: Any) -> list[Any]:
     of_module = getattr(sys.modules.get(type(dataset).__module__), "__dict__", {})
     of_class = [one for kind in type(dataset).__mro__[:-1] for one in vars(kind).values()]
     near = objects_near([dataset]) + of_class
+    near += objects_near([held for one in near if type(one) in _CALLABLES for _, held in inside("", one)])
     held = (one.values() if type(one) is dict else one for one in near if type(one) in (list, tuple, dict))
     # A mixture has more parts than ``objects_near`` takes of a list, and gives each of them the epoch.
     parts = [part for one in held for part in takewhile(lambda part: hasattr(type(part), "set_epoch"), one)]

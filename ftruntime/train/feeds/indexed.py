@@ -24,6 +24,7 @@ from ftruntime.protocol.plan import Plan
 from ftruntime.train.model.replica_collectives import of_first_rank
 
 from ._dataset_changes import confirm_own_epoch
+from ._epoch_files import EpochFiles
 from ._epoch_marks import EpochMarks
 from ._pass_order import PassOrder
 from ._sampler_shares import REMEDY, confirmed
@@ -115,6 +116,7 @@ class IndexedFeed(Feed):
         self._span: tuple[int, int] | None = None  # the samples that were last needed
         self._epoch: int | None = None  # of the last step
         self._newest_epoch = 0
+        self._files = EpochFiles()
         self._attributes = ""  # of the dataset, when the workers started
         self._read_again: Callable[[], None] | None = None  # in the first step of an epoch
 
@@ -130,17 +132,22 @@ class IndexedFeed(Feed):
         else:
             self._find_end()
 
-    def confirm_changes(self, begins_job: bool) -> None:
+    def confirm_changes(self, begins_job: bool, has_peers: bool = False) -> None:
         """Raise ConfigError, now or in a later epoch, if ``set_epoch`` or a listing changes the dataset in a
         way that another process could not repeat. Call it after ``set_seeds``."""
         dataset, has_workers = self._loader.dataset, self._loader.num_workers > 0
         self._confirms_changes = True
+        self._files.are_shared = has_workers or has_peers
         if isinstance(self._order, ReplayedOrder):
             tried_epochs = min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) * begins_job
-            self._order.confirm_changes(tried_epochs, has_workers)
+            with self._files.beginning():
+                self._order.confirm_changes(tried_epochs, has_workers)
         if begins_job and hasattr(dataset, "set_epoch"):
-            for _ in range(1 + has_workers):  # the first call may make another view of what it writes
-                with no_shared_writes(dataset, has_workers):
+            # The first call may make another view of what it writes, or renew the file of an earlier job.
+            with no_shared_writes(dataset, has_workers):
+                self._files.reading(confirm_own_epoch, dataset, 0)
+            if self._files.are_shared:
+                with no_shared_writes(dataset, has_workers), self._files.beginning():
                     confirm_own_epoch(dataset, 0)
 
     def confirm_shares(self) -> None:
@@ -409,7 +416,7 @@ class IndexedFeed(Feed):
         first = order.excerpt(fillers) if isinstance(order, ReplayedOrder) else order
         reader = _Reader(self._loader, first, self._seed, self.batch, max_damaged, self._last_epoch, shared)
         reader.dataset_epoch = order.dataset_epoch if isinstance(order, ReplayedOrder) else None
-        reader.confirms_changes = self._confirms_changes
+        reader.confirms_changes, reader.files = self._confirms_changes, EpochFiles(self._files.are_shared)
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
         self._prefetcher = Prefetcher(
@@ -657,15 +664,14 @@ class IndexedFeed(Feed):
         loader.num_workers = min(loader.num_workers, 1)
         batches = _Reader(loader, self._order, self._seed, self.batch, 0, self._last_epoch, shared=False)
         first = tuple(range(min(self.batch, self._order.size)))
-        reader = Prefetcher(
-            partial(_hashes, loader.dataset, self._order, batches), loader, self._sets_epochs, 1
-        )
+        hashes = partial(self._files.reading, _hashes, loader.dataset, self._order, batches)
+        reader = Prefetcher(hashes, loader, self._sets_epochs, 1)
         with closing(reader):  # only in a worker: the script's own collator must not advance its generator
             answers = reader.get([(), first] if loader.num_workers else [()], iter(()))
-        found: dict[str, str] = answers[0]
+        found, self._files.paths = answers[0]
         self._is_repeatable = bool(found)
-        self._may_differ |= not all(answers[1:])
-        return found
+        self._may_differ |= not all(hashed for hashed, _ in answers[1:])
+        return dict(found)
 
     def own_draws(self) -> str:
         if self._is_repeatable or self._loader.num_workers:  # a worker may seed the generator anew
@@ -738,6 +744,7 @@ class _Reader:
     shared: bool
     dataset_epoch: DatasetEpoch | None = None
     confirms_changes: bool = False
+    files: EpochFiles = field(default_factory=EpochFiles)
 
     def __post_init__(self, loader: DataLoader[Any]) -> None:
         self._dataset: Any = loader.dataset
@@ -754,7 +761,7 @@ class _Reader:
         """
         for _ in range(_BATCH_ATTEMPTS):
             self._recovered = False
-            result = self._collated(request.numbers, request.excerpt or self._order)
+            result, _ = self.files.reading(self._collated, request.numbers, request.excerpt or self._order)
             if not (self.shared and self._recovered):
                 return result
         raise SampleError(f"reads of one batch failed in {_BATCH_ATTEMPTS} attempts: check the storage")
@@ -780,7 +787,7 @@ class _Reader:
             if self.dataset_epoch is not None and order is not self._order and isinstance(order, Excerpt):
                 self.dataset_epoch.enter(epoch, order.listing_seed)
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
-                with writes_to_copies(self._dataset, get_worker_info() is not None):
+                with writes_to_copies(self._dataset, get_worker_info() is not None), self.files.beginning():
                     if epoch == 1 and self.confirms_changes:  # the first may leave the dataset as it is
                         confirm_own_epoch(self._dataset, epoch)
                     self._dataset.set_epoch(epoch)

@@ -47,7 +47,7 @@ def reachable_tensors(model: nn.Module, roots: Mapping[str, object]) -> dict[str
             waiting += [(f"{name}.{key}", item, 0) for table in tables for key, item in table.items()]
         elif (foreign := foreign + _is_foreign(type(value))) <= MOST_FOREIGN:
             with contextlib.suppress(RuntimeError):  # another thread has changed a container
-                waiting += [(*found_inside, foreign) for found_inside in _inside(name, value)]
+                waiting += [(*found_inside, foreign) for found_inside in inside(name, value)]
     return found
 
 
@@ -63,7 +63,7 @@ def own_frames() -> list[tuple[CodeType, int, dict[str, Any]]]:
     return found
 
 
-def _inside(name: str, value: Any) -> Iterator[tuple[str, Any]]:
+def inside(name: str, value: Any) -> Iterator[tuple[str, Any]]:
     """Yield what ``value`` refers to. Nothing here runs code of the script, such as a property."""
     kind = type(value)
     if issubclass(kind, dict):

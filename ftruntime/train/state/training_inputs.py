@@ -24,10 +24,10 @@ from .reachable import (
     INTERNAL_ATTRIBUTES,
     MOST_OBJECTS,
     PLAIN,
-    _inside,
     _is_foreign,
     _is_own_class,
     _is_own_code,
+    inside,
     own_frames,
 )
 from .source_reads import OF_THE_JOB, SAVING, TRAINING, Chain, Reads, body_of, loop_at, source_of
@@ -137,7 +137,7 @@ class TrainingInputs:
             elif not issubclass(kind, (*PLAIN, ModuleType)) and (not _is_foreign(kind) or kind in NAMESPACES):
                 with contextlib.suppress(RuntimeError):  # another thread has changed a container
                     self._waiting += [
-                        (key, (id(value), key[len(name) :]), one) for key, one in _inside(name, value)
+                        (key, (id(value), key[len(name) :]), one) for key, one in inside(name, value)
                     ]
                 if kind in (list, deque):
                     found.setdefault(f"{name} (its length)", ((id(value), len), len(value)))
@@ -285,7 +285,7 @@ def _member(owner: Any, part: str) -> Any:
         return _MISSING if key in INTERNAL_ATTRIBUTES else vars(owner).get(key, _MISSING)
     if _is_foreign(kind) and kind not in NAMESPACES:
         return _MISSING
-    return next((value for name, value in _inside("", owner) if name == part), _MISSING)
+    return next((value for name, value in inside("", owner) if name == part), _MISSING)
 
 
 def _opened(function: Any) -> tuple[FunctionType | None, ChainMap[str, Any]]:

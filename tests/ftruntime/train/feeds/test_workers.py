@@ -499,6 +499,26 @@ def test_a_shared_epoch_of_a_class_or_of_many_parts_gives_the_rows_of_the_plain_
         assert job.run(6).values() == THREE_EPOCHS
 
 
+class Forwards(list):
+    def set_epoch(self, epoch):
+        self.tell(epoch)
+
+    def __getitem__(self, index):
+        return self.read(index)
+
+
+@pytest.mark.parametrize("holder", ["closure", "method", "partial"])
+def test_a_shared_epoch_behind_a_function_gives_the_rows_of_the_plain_loop(holder):
+    inner, dataset = sharing("Value", "dataset").dataset, Forwards(range(8))
+    dataset.tell, dataset.read = {
+        "closure": (lambda epoch: inner.set_epoch(epoch), lambda index: inner[index]),
+        "method": (inner.set_epoch, inner.__getitem__),
+        "partial": (partial(SharedEpoch.overwrite, inner), partial(SharedEpoch.__getitem__, inner)),
+    }[holder]
+    with closing(FedJob(lambda: confirmed(DataLoader(dataset, 2, num_workers=2)), 1)) as job:
+        assert job.run(6).values() == THREE_EPOCHS
+
+
 def test_an_epoch_that_makes_another_view_of_its_shared_tensor_is_refused():
     loader = sharing("tensor", "dataset")
     dataset = loader.dataset

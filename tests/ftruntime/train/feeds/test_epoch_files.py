@@ -1,0 +1,208 @@
+"""An epoch that a dataset keeps in a file gives the plain loop's rows, or is refused before a wrong one."""
+
+import os
+import time
+from contextlib import closing, suppress
+
+import numpy as np
+import pytest
+import torch
+from filelock import FileLock
+from torch.utils.data import DataLoader
+
+from ftruntime.protocol.errors import ConfigError
+from ftruntime.train.feeds import feed_of
+from tests.ftruntime.train.feeds.fed import FedJob
+from tests.ftruntime.train.feeds.test_workers import THREE_EPOCHS, OverwritingSampler
+from tests.processes import Processes
+
+REFUSAL = r"overwrites \S*epoch\S*, which the dataset reads"
+
+
+def replace(path, epoch):
+    (new := path.with_name(f"new-{os.getpid()}")).write_text(str(epoch))
+    new.replace(path)
+
+
+def relink(path, epoch):
+    (folder := path.with_name(f"rows-{epoch}")).mkdir(exist_ok=True)
+    (folder / "number").write_text(str(epoch))
+    path.unlink(missing_ok=True)
+    path.symlink_to(folder)
+
+
+def forgive(path, epoch):
+    with suppress(Exception):
+        path.write_text(str(epoch))
+
+
+WAYS = {  # to write an epoch, and to read it
+    "text": (lambda path, epoch: path.write_text(str(epoch)), lambda path: path.read_text()),
+    "replaced": (replace, lambda path: path.read_text()),
+    "caught": (forgive, lambda path: path.read_text()),
+    "link": (relink, lambda path: (path / "number").read_text()),
+    "torch": (lambda path, epoch: torch.save(epoch, path), torch.load),
+    "numpy": (np.save, np.load),
+}
+
+
+class InFile:
+    """Gets its epoch as a plain loop may give it to persistent workers."""
+
+    def __init__(self, folder, way="text"):
+        self.path, self.way = folder / "epoch.npy", way
+
+    def overwrite(self, epoch):
+        WAYS[self.way][0](self.path, epoch)
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        time.sleep(0.2 * (index == 6 and self.is_slow))  # the other worker begins the next epoch
+        return index + 100 * self.read()
+
+    def read(self):
+        return int(WAYS[self.way][1](self.path))
+
+    is_slow = False
+
+
+class SetsEpoch(InFile):
+    def set_epoch(self, epoch):
+        self.overwrite(epoch)
+
+
+def started(dataset, workers=2, has_peers=False):
+    sampler = None if hasattr(dataset, "set_epoch") else OverwritingSampler(dataset)
+    feed = feed_of(
+        DataLoader(dataset, 2, sampler=sampler, num_workers=workers, persistent_workers=workers > 0)
+    )
+    feed.sample(0)
+    feed.confirm_changes(begins_job=True, has_peers=has_peers)
+    dataset.is_slow = workers > 0
+    return feed
+
+
+@pytest.mark.parametrize("kind", [SetsEpoch, InFile], ids=["dataset", "sampler"])
+@pytest.mark.parametrize("way", WAYS)
+def test_an_epoch_that_overwrites_what_samples_read_is_refused_at_the_start(tmp_path, way, kind):
+    with pytest.raises(ConfigError, match=REFUSAL):
+        started(kind(tmp_path, way))
+
+
+@pytest.mark.parametrize("kind", [SetsEpoch, InFile], ids=["dataset", "sampler"])
+def test_without_workers_only_a_job_of_several_ranks_is_refused(tmp_path, kind):
+    with pytest.raises(ConfigError, match=REFUSAL):
+        started(kind(tmp_path), 0, has_peers=True)
+    with closing(FedJob(lambda: started(kind(tmp_path), 0), 1)) as job:
+        assert job.run(6).values() == THREE_EPOCHS
+
+
+class LoadsAtOnce(InFile):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.overwrite(epoch)
+        self.epoch = super().read()
+
+    def read(self):
+        return self.epoch
+
+
+def test_an_epoch_that_reads_its_own_file_back_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match=REFUSAL):
+        started(LoadsAtOnce(tmp_path, "numpy"))
+
+
+class WritesChanges(InFile):
+    epoch = None
+
+    def set_epoch(self, epoch):
+        if epoch != self.epoch:
+            self.epoch = epoch
+            self.overwrite(epoch)
+
+
+@pytest.mark.parametrize("way", ["text", "caught", "torch"])
+def test_a_write_that_the_start_cannot_see_is_refused_before_a_wrong_row(tmp_path, way):
+    dataset = WritesChanges(tmp_path, way)
+    with closing(FedJob(lambda: started(dataset), 1)) as job:
+        assert job.run(2).values() == THREE_EPOCHS[:8]
+        with pytest.raises(ConfigError, match=REFUSAL):
+            job.run(1)
+    assert dataset.read() == 0
+
+
+class NamedByEpoch(InFile):
+    """Follows the remedy. It also has a lock, a log, and a file that only others read."""
+
+    def set_epoch(self, epoch):
+        self.path = self.path.with_name(f"epoch-{epoch}")
+        with FileLock(self.path.with_name("lock")), self.path.with_name("log").open("a") as log:
+            print("epoch", epoch, file=log)
+            self.path.with_name("progress").write_text(str(epoch))
+            if not self.path.exists():
+                self.overwrite(epoch)
+
+    def read(self):
+        with FileLock(self.path.with_name("lock")), self.path.with_name("log").open("a+") as log:
+            print("sample", file=log)
+            return super().read()
+
+
+@pytest.mark.parametrize("way", ["text", "replaced", "torch"])
+def test_a_file_for_each_epoch_gives_the_rows_of_the_plain_loop(tmp_path, way):
+    with closing(FedJob(lambda: started(NamedByEpoch(tmp_path, way), has_peers=True), 1)) as job:
+        assert job.run(6).values() == THREE_EPOCHS
+
+
+class Cached(InFile):
+    """Fills a cache that is missing or stale, while another rank does so too."""
+
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+        if not self.path.exists() or super().read():
+            self.overwrite(0)
+            self.overwrite(0)
+
+    def read(self):
+        return self.epoch + super().read()
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+def test_an_epoch_may_fill_a_cache_once(tmp_path, is_stale):
+    dataset = Cached(tmp_path, "replaced")
+    if is_stale:
+        dataset.overwrite(7)
+    with closing(FedJob(lambda: started(dataset), 1)) as job:
+        assert job.run(6).values() == THREE_EPOCHS
+
+
+SCRIPT = """
+import pathlib, sys, torch
+from fthsdp import Trainer
+from tests.ftruntime.train.feeds.test_epoch_files import SetsEpoch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+loader = torch.utils.data.DataLoader(SetsEpoch(pathlib.Path()), 2, num_workers=int(sys.argv[1]))
+for step in Trainer(model, torch.optim.SGD(model.parameters(), 0), loader).steps(until=6):
+    for x in step:
+        step.backward(model(x[:, None].float()).mean())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.forks
+@pytest.mark.parametrize(("ranks", "workers", "is_refused"), [(1, 2, True), (2, 0, True), (1, 0, False)])
+def test_a_launched_job_is_refused_in_one_line(tmp_path, ranks, workers, is_refused):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    with Processes(tmp_path) as job:
+        status = job.exit_status(job.fthsdp("launch", "--ranks", str(ranks), "--", "train.py", str(workers)))
+    assert bool(status) == ("overwrites epoch.npy, which the dataset reads" in job.output) == is_refused, (
+        job.output
+    )
+    assert "Traceback" not in job.output, job.output
