@@ -107,13 +107,13 @@ def confirm_repeat(dataset: Any, epoch: int, enter: Callable[[int], object], own
             )
 
 
-def confirm_own_epoch(dataset: Any, epoch: int) -> None:
+def confirm_own_epoch(dataset: Any, epoch: int, set_epoch: Callable[[int], object]) -> None:
     """Do ``confirm_repeat`` for the dataset's own ``set_epoch``. That may close files or write to large
     arrays, which nothing could undo, so ``epoch`` must be the one that is read next."""
     with seeded():
         for number in range(epoch + 1):
-            dataset.set_epoch(number)
-        confirm_repeat(dataset, epoch, dataset.set_epoch, "set_epoch")
+            set_epoch(number)
+        confirm_repeat(dataset, epoch, set_epoch, "set_epoch")
 
 
 def _glimpse_of(value: Any, depth: int) -> Any:

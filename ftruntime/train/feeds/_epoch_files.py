@@ -1,28 +1,41 @@
 """Refuses an epoch that overwrites a file from which rows come, before the write.
 
 Workers and replicas begin an epoch at different times, so one would change the rows that another is reading.
+It sees what Python opens, and the saves of torch and safetensors.
 """
 
+import filecmp
+import io
 import os
+import re
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from ftruntime.protocol.errors import ConfigError
+import numpy as np
+
 from ftruntime.train._torch_patches import before_saving
 from ftruntime.train.membership.written_files import WATCH
+
+from ._shared_memory import SharedWriteError, near_dataset
 
 _MOST_FILES: Final = 64  # a file that holds the epoch is among the first that a sample opens
 
 
-@dataclass
 class EpochFiles:
-    """Has the ``paths`` that a dataset has opened for reading. It refuses nothing unless ``are_shared``."""
+    """Has the ``paths`` that a dataset has opened for reading. It refuses nothing before ``guard``."""
 
-    are_shared: bool = False
-    paths: list[str] = field(default_factory=list)
-    _refused: str = ""  # for good: the script may catch the error, and a second call may skip the write
+    def __init__(self) -> None:
+        self.paths: list[str] = []
+        self._is_on = self._spares_next = False
+        self._refused = ""  # for good: the script may catch the error, and a second call may skip the write
+
+    def guard(self, dataset: Any, begins_job: bool) -> None:
+        """The first epoch of a new job may still renew the file of an earlier one."""
+        self._is_on, self._spares_next = True, begins_job
+        for one in near_dataset(dataset):
+            if type(one) is io.BufferedReader or (type(one) is np.memmap and one.mode == "r"):
+                self._note("open", (getattr(one, "filename", None) or getattr(one, "name", 0), "r", 0))
 
     def reading[T](self, read: Callable[..., T], *arguments: Any) -> tuple[T, list[str]]:
         """Return ``read(*arguments)``, and ``paths`` with the files that it has read."""
@@ -32,28 +45,57 @@ class EpochFiles:
 
     @contextmanager
     def beginning(self) -> Iterator[None]:
-        """Raise ConfigError if the block overwrites one of ``paths``. Ranks may all fill a missing one."""
-        guarded = [f"{path}/" for path in self.paths if self.are_shared and os.path.exists(path)]
+        """Raise SharedWriteError if the block overwrites one of ``paths``. All ranks may fill a missing one.
+        A file that the block reads back counts from then on."""
+        self._check()
+        is_on, self._spares_next = self._is_on and not self._spares_next, False
+        guarded, written = [f"{path}/" for path in self.paths if is_on and os.path.exists(path)], set()
 
-        def watch(file: str, flags: int = os.O_TRUNC) -> None:
-            self._note(file, flags)
-            if flags & os.O_TRUNC and any(path.startswith(f"{os.path.abspath(file)}/") for path in guarded):
-                self._refused = file
-                self._check()
+        def watch(event: str, arguments: tuple[Any, ...]) -> None:
+            if path := _overwritten(event, arguments):
+                written.add(path)
+                if any(one.startswith(f"{path}/") for one in guarded) and not _is_harmless(event, arguments):
+                    self._refused = path
+                    self._check()
+            elif event == "open" and _path_of(arguments[0]) in written:
+                self._note(event, arguments)
 
-        with WATCH.set(watch), before_saving(watch):
+        with WATCH.set(watch), before_saving(lambda file: watch("open", (file, "w", os.O_WRONLY))):
             yield
         self._check()
 
     def _check(self) -> None:
         if self._refused:
-            raise ConfigError(
+            raise SharedWriteError(
                 f"set_epoch or the sampler overwrites {self._refused}, which the dataset reads, so one "
-                "worker or rank would change the rows of another: keep the epoch in an attribute, or name "
-                "the file after its epoch and write it only if it is missing"
+                "worker or rank would change the rows of another: keep the epoch in an attribute, or give "
+                "each epoch its own file, and rename that into place if it is missing. If no other process "
+                'reads it, pass config={"same_data": False}'
             )
 
-    def _note(self, file: str, flags: int) -> None:
-        if len(self.paths) < _MOST_FILES and flags & os.O_ACCMODE == os.O_RDONLY and not flags & os.O_TRUNC:
-            if (path := os.path.abspath(file)) not in self.paths and not path.endswith((".py", ".pyc")):
+    def _note(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if len(self.paths) < _MOST_FILES and event == "open" and not arguments[2] & os.O_ACCMODE:
+            if (path := _path_of(arguments[0])) not in ("", *self.paths) and not path.endswith(
+                (".py", ".pyc")
+            ):
                 self.paths.append(path)
+
+
+def _path_of(file: Any) -> str:
+    return "" if isinstance(file, int) else os.path.abspath(os.fsdecode(file))
+
+
+def _overwritten(event: str, arguments: tuple[Any, ...]) -> str:
+    if event != "open":
+        return _path_of(arguments[1])
+    writes = arguments[2] & os.O_ACCMODE and not arguments[2] & (os.O_APPEND | os.O_EXCL)
+    return _path_of(arguments[0]) if writes and not os.path.isdir(arguments[0]) else ""  # as by tempfile
+
+
+def _is_harmless(event: str, arguments: tuple[Any, ...]) -> bool:
+    """Whether the file is named after this process, or is replaced at once by equal content."""
+    if re.search(rf"(?<!\d){os.getpid()}(?!\d)", os.path.basename(_overwritten(event, arguments))):
+        return True
+    with suppress(OSError), WATCH.set(None):
+        return event == "os.rename" and filecmp.cmp(arguments[0], arguments[1], shallow=False)
+    return False

@@ -16,6 +16,7 @@ import numpy as np
 from ftruntime.protocol.errors import ConfigError
 
 from ._dataset_changes import DatasetChanges, confirm_repeat, glimpse
+from ._epoch_files import EpochFiles
 from ._epoch_marks import EpochMark, EpochMarks, attribute_hashes, hash_of, with_plain_indices
 from ._progress import Progress
 from ._sampler_shares import AllShares, batches_of, has_length, set_epoch, with_shares
@@ -70,7 +71,7 @@ class DatasetEpoch:
     def __init__(self, sampler: Any, dataset: Any) -> None:
         self._unused, self._dataset = sampler, dataset
         self.number = 0  # that any copy of the sampler was last given in this process
-        self.has_workers = False
+        self.has_workers, self.files = False, EpochFiles()
 
     @cached_property
     def _sampler(self) -> Any:
@@ -82,8 +83,9 @@ class DatasetEpoch:
 
     def begin(self, epoch: int, listing_seed: int | None) -> None:
         self.number = epoch
+        copies = writes_to_copies(self._dataset, self.has_workers)
         # It may raise anything if it misses an epoch.
-        with writes_to_copies(self._dataset, self.has_workers), suppress(Exception), seeded(epoch):
+        with copies, self.files.beginning(), suppress(Exception), seeded(epoch):
             set_epoch(self._sampler, epoch)
             if listing_seed is not None:
                 with seeded(listing_seed, epoch):
@@ -366,7 +368,7 @@ class ReplayedOrder:
         self.dataset_epoch.number = cursor.epoch
         before = self._confirms_changes and glimpse(self._dataset)
         copies = writes_to_copies(self._dataset, self.dataset_epoch.has_workers)
-        with self._changes.listing(cursor.epoch), copies:
+        with self._changes.listing(cursor.epoch), copies, self.dataset_epoch.files.beginning():
             set_epoch(sampler, cursor.epoch)
             told = self._confirms_changes and glimpse(self._dataset)
             with seeded(self.seed, cursor.epoch):

@@ -137,18 +137,16 @@ class IndexedFeed(Feed):
         way that another process could not repeat. Call it after ``set_seeds``."""
         dataset, has_workers = self._loader.dataset, self._loader.num_workers > 0
         self._confirms_changes = True
-        self._files.are_shared = has_workers or has_peers
+        if self._sets_epochs and (has_workers or has_peers):
+            self._files.guard(dataset, begins_job)
         if isinstance(self._order, ReplayedOrder):
             tried_epochs = min(self._epochs or _TRIED_EPOCHS, _TRIED_EPOCHS) * begins_job
-            with self._files.beginning():
-                self._order.confirm_changes(tried_epochs, has_workers)
+            self._order.dataset_epoch.files = self._files
+            self._order.confirm_changes(tried_epochs, has_workers)
         if begins_job and hasattr(dataset, "set_epoch"):
-            # The first call may make another view of what it writes, or renew the file of an earlier job.
-            with no_shared_writes(dataset, has_workers):
-                self._files.reading(confirm_own_epoch, dataset, 0)
-            if self._files.are_shared:
-                with no_shared_writes(dataset, has_workers), self._files.beginning():
-                    confirm_own_epoch(dataset, 0)
+            for _ in range(1 + has_workers):  # the first call may make another view of what it writes
+                with no_shared_writes(dataset, has_workers):
+                    confirm_own_epoch(dataset, 0, self._files.beginning()(dataset.set_epoch))
 
     def confirm_shares(self) -> None:
         """Take the sampler as it is, unless the ranks confirm its shares. All ranks call it together."""
@@ -416,7 +414,7 @@ class IndexedFeed(Feed):
         first = order.excerpt(fillers) if isinstance(order, ReplayedOrder) else order
         reader = _Reader(self._loader, first, self._seed, self.batch, max_damaged, self._last_epoch, shared)
         reader.dataset_epoch = order.dataset_epoch if isinstance(order, ReplayedOrder) else None
-        reader.confirms_changes, reader.files = self._confirms_changes, EpochFiles(self._files.are_shared)
+        reader.confirms_changes, reader.files = self._confirms_changes, self._files
         self._attributes = self._present_attributes()
         depth = config.samples_per_step // share.ranks // self.batch
         self._prefetcher = Prefetcher(
@@ -787,10 +785,11 @@ class _Reader:
             if self.dataset_epoch is not None and order is not self._order and isinstance(order, Excerpt):
                 self.dataset_epoch.enter(epoch, order.listing_seed)
             if epoch != self._epoch and hasattr(self._dataset, "set_epoch"):
-                with writes_to_copies(self._dataset, get_worker_info() is not None), self.files.beginning():
+                set_epoch = self.files.beginning()(self._dataset.set_epoch)
+                with writes_to_copies(self._dataset, get_worker_info() is not None):
                     if epoch == 1 and self.confirms_changes:  # the first may leave the dataset as it is
-                        confirm_own_epoch(self._dataset, epoch)
-                    self._dataset.set_epoch(epoch)
+                        confirm_own_epoch(self._dataset, epoch, set_epoch)
+                    set_epoch(epoch)
             self._epoch = epoch
             given: list[Any] = [index for _, index in located if index is not None]  # None leaves a gap
             if indices := list(chain(*given)) if self._order.of_batches else given:

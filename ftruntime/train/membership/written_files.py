@@ -18,8 +18,8 @@ from ftruntime.checkpoints.deadline import JOIN_S, within
 from ftruntime.resume.experiment import SETTINGS_FILES, SETTINGS_NAME
 
 MOST_WRITTEN: Final = 4096
-# Gets the path and the flags of each file that its thread opens, and O_TRUNC for one that is replaced.
-WATCH: Final = ContextVar[Callable[[str, int], None] | None]("watch", default=None)
+# Gets the audit event and its arguments whenever its thread opens or replaces a file.
+WATCH: Final = ContextVar[Callable[[str, tuple[Any, ...]], None] | None]("watch", default=None)
 _written: set[str] = set()
 _read: set[str] = set()
 _markers: dict[str, Path] = {}  # by the file whose first write creates them
@@ -50,8 +50,7 @@ def outputs_among(files: Collection[Path], markers: Path, marks: bool = True) ->
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event in {"open", "os.rename", "os.symlink"} and (watch := WATCH.get()):
-        if not isinstance(file := arguments[event != "open"], int):
-            watch(os.fsdecode(file), arguments[2] if event == "open" else os.O_TRUNC)
+        watch(event, arguments)
     if event == "os.rename" or (event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR)):
         with contextlib.suppress(OSError, TypeError):  # a descriptor is no path
             path = os.path.abspath(arguments[0 if event == "open" else 1])

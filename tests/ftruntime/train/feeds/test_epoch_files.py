@@ -1,6 +1,8 @@
 """An epoch that a dataset keeps in a file gives the plain loop's rows, or is refused before a wrong one."""
 
+import json
 import os
+import tempfile
 import time
 from contextlib import closing, suppress
 
@@ -20,8 +22,9 @@ REFUSAL = r"overwrites \S*epoch\S*, which the dataset reads"
 
 
 def replace(path, epoch):
-    (new := path.with_name(f"new-{os.getpid()}")).write_text(str(epoch))
-    new.replace(path)
+    with tempfile.NamedTemporaryFile("w", dir=path.parent, delete=False) as new:
+        new.write(str(epoch))
+    os.replace(new.name, path)
 
 
 def relink(path, epoch):
@@ -36,10 +39,16 @@ def forgive(path, epoch):
         path.write_text(str(epoch))
 
 
+def update(path, epoch):
+    with path.open("r+" if path.exists() else "w") as file:
+        file.write(str(epoch))
+
+
 WAYS = {  # to write an epoch, and to read it
     "text": (lambda path, epoch: path.write_text(str(epoch)), lambda path: path.read_text()),
     "replaced": (replace, lambda path: path.read_text()),
     "caught": (forgive, lambda path: path.read_text()),
+    "in place": (update, lambda path: path.read_text()),
     "link": (relink, lambda path: (path / "number").read_text()),
     "torch": (lambda path, epoch: torch.save(epoch, path), torch.load),
     "numpy": (np.save, np.load),
@@ -73,19 +82,21 @@ class SetsEpoch(InFile):
         self.overwrite(epoch)
 
 
-def started(dataset, workers=2, has_peers=False):
+def started(dataset, workers=2, has_peers=False, begins_job=True, persists=True):
     sampler = None if hasattr(dataset, "set_epoch") else OverwritingSampler(dataset)
     feed = feed_of(
-        DataLoader(dataset, 2, sampler=sampler, num_workers=workers, persistent_workers=workers > 0)
+        DataLoader(
+            dataset, 2, sampler=sampler, num_workers=workers, persistent_workers=persists and workers > 0
+        )
     )
     feed.sample(0)
-    feed.confirm_changes(begins_job=True, has_peers=has_peers)
+    feed.confirm_changes(begins_job, has_peers)
     dataset.is_slow = workers > 0
     return feed
 
 
 @pytest.mark.parametrize("kind", [SetsEpoch, InFile], ids=["dataset", "sampler"])
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", ["text", "caught", "in place", "link", "torch", "numpy"])
 def test_an_epoch_that_overwrites_what_samples_read_is_refused_at_the_start(tmp_path, way, kind):
     with pytest.raises(ConfigError, match=REFUSAL):
         started(kind(tmp_path, way))
@@ -110,9 +121,20 @@ class LoadsAtOnce(InFile):
         return self.epoch
 
 
-def test_an_epoch_that_reads_its_own_file_back_is_refused(tmp_path):
+class Mapped(SetsEpoch):
+    def __init__(self, folder, way):
+        super().__init__(folder, way)
+        self.overwrite(0)
+        self.epoch = np.load(self.path, mmap_mode="r")
+
+    def read(self):
+        return int(self.epoch)
+
+
+@pytest.mark.parametrize("kind", [LoadsAtOnce, Mapped])
+def test_a_file_that_no_sample_opens_counts_if_it_is_read_back_or_mapped(tmp_path, kind):
     with pytest.raises(ConfigError, match=REFUSAL):
-        started(LoadsAtOnce(tmp_path, "numpy"))
+        started(kind(tmp_path, "numpy"))
 
 
 class WritesChanges(InFile):
@@ -124,24 +146,42 @@ class WritesChanges(InFile):
             self.overwrite(epoch)
 
 
-@pytest.mark.parametrize("way", ["text", "caught", "torch"])
-def test_a_write_that_the_start_cannot_see_is_refused_before_a_wrong_row(tmp_path, way):
-    dataset = WritesChanges(tmp_path, way)
-    with closing(FedJob(lambda: started(dataset), 1)) as job:
+@pytest.mark.parametrize("persists", [False, True])
+@pytest.mark.parametrize(("kind", "way"), [(WritesChanges, "caught"), (SetsEpoch, "replaced")])
+def test_a_write_that_the_start_cannot_see_is_refused_before_a_wrong_row(tmp_path, kind, way, persists):
+    dataset = kind(tmp_path, way)
+    with closing(FedJob(lambda: started(dataset, persists=persists), 1)) as job:
         assert job.run(2).values() == THREE_EPOCHS[:8]
         with pytest.raises(ConfigError, match=REFUSAL):
             job.run(1)
     assert dataset.read() == 0
 
 
+class Curriculum(InFile):
+    def overwrite(self, epoch):
+        if epoch == 2 or not self.path.exists():
+            super().overwrite(epoch)
+
+
+@pytest.mark.parametrize("begins_job", [True, False])
+def test_a_sampler_that_first_writes_in_a_later_epoch_is_refused_before_a_wrong_row(tmp_path, begins_job):
+    with closing(FedJob(lambda: started(Curriculum(tmp_path), begins_job=begins_job), 1)) as job:
+        assert job.run(4).values() == 2 * THREE_EPOCHS[:8]
+        with pytest.raises(ConfigError, match=REFUSAL):
+            job.run(1)
+
+
 class NamedByEpoch(InFile):
-    """Follows the remedy. It also has a lock, a log, and a file that only others read."""
+    """Follows the remedy. It also has a lock, a log, and a file of figures from which no row comes."""
 
     def set_epoch(self, epoch):
         self.path = self.path.with_name(f"epoch-{epoch}")
         with FileLock(self.path.with_name("lock")), self.path.with_name("log").open("a") as log:
             print("epoch", epoch, file=log)
-            self.path.with_name("progress").write_text(str(epoch))
+            figures = self.path.with_name("figures.json")
+            figures.write_text(
+                json.dumps([*json.loads(figures.read_text() if figures.exists() else "[]"), epoch])
+            )
             if not self.path.exists():
                 self.overwrite(epoch)
 
@@ -151,9 +191,21 @@ class NamedByEpoch(InFile):
             return super().read()
 
 
-@pytest.mark.parametrize("way", ["text", "replaced", "torch"])
-def test_a_file_for_each_epoch_gives_the_rows_of_the_plain_loop(tmp_path, way):
-    with closing(FedJob(lambda: started(NamedByEpoch(tmp_path, way), has_peers=True), 1)) as job:
+class ReplacedByEqual(InFile):
+    def set_epoch(self, epoch):
+        self.path = self.path.with_name(f"epoch-{epoch}")
+        self.overwrite(epoch)
+
+
+class NamedByProcess(InFile):
+    def set_epoch(self, epoch):
+        self.path = self.path.with_name(f"epoch-{os.getpid()}")
+        self.overwrite(epoch)
+
+
+@pytest.mark.parametrize("kind", [NamedByEpoch, ReplacedByEqual, NamedByProcess])
+def test_a_file_for_each_epoch_or_process_gives_the_rows_of_the_plain_loop(tmp_path, kind):
+    with closing(FedJob(lambda: started(kind(tmp_path, "replaced"), has_peers=True), 1)) as job:
         assert job.run(6).values() == THREE_EPOCHS
 
 
@@ -202,7 +254,5 @@ def test_a_launched_job_is_refused_in_one_line(tmp_path, ranks, workers, is_refu
     (tmp_path / "train.py").write_text(SCRIPT)
     with Processes(tmp_path) as job:
         status = job.exit_status(job.fthsdp("launch", "--ranks", str(ranks), "--", "train.py", str(workers)))
-    assert bool(status) == ("overwrites epoch.npy, which the dataset reads" in job.output) == is_refused, (
-        job.output
-    )
+    assert bool(status) == ("epoch.npy, which the dataset reads" in job.output) == is_refused, job.output
     assert "Traceback" not in job.output, job.output
