@@ -661,12 +661,13 @@ class IndexedFeed(Feed):
         loader = copy.copy(self._loader)
         loader.num_workers = min(loader.num_workers, 1)
         batches = _Reader(loader, self._order, self._seed, self.batch, 0, self._last_epoch, shared=False)
+        batches.files = self._files  # set_epoch may name the file
         first = tuple(range(min(self.batch, self._order.size)))
         hashes = partial(self._files.reading, _hashes, loader.dataset, self._order, batches)
         reader = Prefetcher(hashes, loader, self._sets_epochs, 1)
         with closing(reader):  # only in a worker: the script's own collator must not advance its generator
             answers = reader.get([(), first] if loader.num_workers else [()], iter(()))
-        found, self._files.paths = answers[0]
+        found, self._files.paths = answers[0][0], answers[-1][1]
         self._is_repeatable = bool(found)
         self._may_differ |= not all(hashed for hashed, _ in answers[1:])
         return dict(found)
