@@ -33,14 +33,8 @@ def point_of_event(rank: Rank, event: e.Event) -> str:
 
 def point_of_effect(rank: Rank, effect: f.Effect) -> str:
     """Return the fault point that ``rank`` reaches just before ``effect`` is carried out, or "" if none."""
-    known = _EFFECTS.get(type(effect))
-    return known(rank, effect) if known is not None else ""
-
-
-def _named(name: Name) -> Callable[[Rank, Any], str]:
-    if isinstance(name, str):
-        return lambda rank, effect: name
-    return lambda rank, effect: name(effect)
+    found = _EFFECTS.get(type(effect), "")
+    return found if isinstance(found, str) else found(rank, effect)
 
 
 def _sent(rank: Rank, effect: f.Send) -> str:
@@ -53,7 +47,7 @@ def _noted(rank: Rank, note: f.Note) -> str:
     return (_NOTES_WHILE_SHRUNK if shrunk else _NOTES).get(note.what, "")
 
 
-def _exited(exit: f.Exit) -> str:
+def _exited(rank: Rank, exit: f.Exit) -> str:
     if exit.reason == GROWS:
         return "grow.exit"
     return "exit.restart" if exit.restart else "exit.for_good"
@@ -158,29 +152,29 @@ _HEARD: dict[type[Any], Name] = {
     e.Grow: "grow.asked",
     e.Leave: "operator.leave",
 }
-_EFFECTS: dict[type[Any], Callable[[Rank, Any], str]] = {
+_EFFECTS: dict[type[Any], str | Callable[[Rank, Any], str]] = {
     f.Send: _sent,
     f.StoreCall: _asked,
-    f.SetTimer: _named(lambda timer: "store.commit" if timer.name == "turn" else ""),
+    f.SetTimer: lambda rank, timer: "store.commit" if timer.name == "turn" else "",
     f.Note: _noted,
-    f.PostTap: _named("tap.post"),
-    f.StoreTap: _named("tap.store"),
-    f.Reconnect: _named("ring.reconnect"),
-    f.Connect: _named("start.connect"),
-    f.Launch: _named(lambda launch: "compute.reuse" if launch.reuse else "compute.launch"),
-    f.Hold: _named("hold.begin"),
-    f.Abort: _named("round.abort"),
-    f.Measure: _named("round.reduced"),
-    f.Apply: _named("apply.begin"),
-    f.Drop: _named("round.drop"),
-    f.Freeze: _named("donor.freeze"),
-    f.Release: _named("donor.release"),
-    f.SendRange: _named("donor.send"),
-    f.Stage: _named("fetch.stage"),
-    f.Unstage: _named("fetch.unstage"),
-    f.Restore: _named("restore.begin"),
-    f.InstallStaged: _named("install.begin"),
-    f.WarmUp: _named("start.warm_up"),
-    f.SaveShard: _named("checkpoint.save"),
-    f.Exit: _named(_exited),
+    f.PostTap: "tap.post",
+    f.StoreTap: "tap.store",
+    f.Reconnect: "ring.reconnect",
+    f.Connect: "start.connect",
+    f.Launch: lambda rank, launch: "compute.reuse" if launch.reuse else "compute.launch",
+    f.Hold: "hold.begin",
+    f.Abort: "round.abort",
+    f.Measure: "round.reduced",
+    f.Apply: "apply.begin",
+    f.Drop: "round.drop",
+    f.Freeze: "donor.freeze",
+    f.Release: "donor.release",
+    f.SendRange: "donor.send",
+    f.Stage: "fetch.stage",
+    f.Unstage: "fetch.unstage",
+    f.Restore: "restore.begin",
+    f.InstallStaged: "install.begin",
+    f.WarmUp: "start.warm_up",
+    f.SaveShard: "checkpoint.save",
+    f.Exit: _exited,
 }
