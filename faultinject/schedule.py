@@ -45,11 +45,9 @@ def load(path: str | Path, shape: JobShape | None = None, kinds: Mapping[str, ty
         raise ScheduleError(f"{_printable(path)}: {error}") from None
 
 
-def loads(
-    text: str | bytes, shape: JobShape | None = None, kinds: Mapping[str, type[Any]] = KINDS
-) -> Schedule:
+def loads(text: str | bytes, shape: JobShape | None = None) -> Schedule:
     """Parse a schedule from JSON text, and check it as ``load`` does. Raises ScheduleError."""
-    return _schedule(parse_json(text), shape, kinds)
+    return _schedule(parse_json(text), shape, KINDS)
 
 
 def _schedule(raw: Any, shape: JobShape | None, kinds: Mapping[str, type[Any]]) -> Schedule:
