@@ -68,7 +68,6 @@ class Result:
     invariants: dict[str, InvariantResult]
     expected: frozenset[str] = frozenset()
     failures: list[str] = field(default_factory=list)
-    entries: int = 0
     steps_committed: int = 0
     lost_steps: int = 0
     corruptions_seen: int = 0
@@ -228,7 +227,6 @@ class Checker:
         result = Result(
             found,
             expected=self.expected(),
-            entries=self.entries,
             steps_committed=self.world.commits,
             lost_steps=self._by_name[Durability.name].lost_steps,
             corruptions_seen=self._by_name[Gradient.name].corruptions_seen + self.world.corrupt.seen,

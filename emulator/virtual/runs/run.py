@@ -206,7 +206,7 @@ def check(
     elif ending.error:  # The checker's state may be inconsistent, so use only its counts.
         found = {v.name: InvariantResult(v.checked, v.violated, v.violations) for v in checker.invariants}
         lines = [f"{name}: violated {each.violated} times" for name, each in found.items() if each.violated]
-        result = Result(found, failures=lines, entries=checker.entries)
+        result = Result(found, failures=lines)
     else:
         result = checker.finish(reader.truncated)
     return result, timeline.finish(), ending
