@@ -38,13 +38,12 @@ Member = tuple[int, int]
 
 @dataclass(slots=True)
 class Gap:
-    """The virtual time from one commit to the next. ``step`` is None if no commit ended it."""
+    """The virtual time from one commit to the next."""
 
     begin: float
     contributors: tuple[Member, ...] = ()  # of the round that was committed at the end
     tried: set[Member] = field(default_factory=set)  # contributors of every round in it
     end: float = 0.0
-    step: int | None = None
     stretch: float = 1.0  # the largest share of samples in it, as a multiple of the usual one
     again: bool = False  # the step had been committed before
     quiet: bool = True  # nothing but rounds happened
@@ -64,8 +63,6 @@ class Stalls:
     expected: float
     lost: dict[str, float]
     effective: float
-    rounds: int
-    commits: int
     rolled_back: int
     shrunk: float = 0.0  # lost, beside the stalls, because contributors lacked GPUs
 
@@ -80,7 +77,6 @@ class Timeline:
         self._steps = steps
         self.replicas = 1
         self.now = 0.0
-        self.rounds = 0
         self.gaps: list[Gap] = []
         self.kept: list[tuple[int, float]] = []  # (step, shares trained) of commits not rolled back
         self.rolled_back = 0
@@ -146,8 +142,6 @@ class Timeline:
 
     def _on_head(self, entry: Entry) -> None:
         _, _, _, _, round, _, _, closed, plan, rollback = entry
-        if round != self._round:
-            self.rounds += 1
         if closed is not None:
             self._on_closed(closed)
         if rollback is not None:
@@ -165,7 +159,7 @@ class Timeline:
             if self._given_up < closed["round"]:
                 self._mark("close", closed["round"])
             return
-        gap.step, gap.contributors = closed["step_after"], self._plan
+        gap.contributors = self._plan
         gap.again = closed["step_after"] <= self._highest
         self._highest = max(self._highest, closed["step_after"])
         self.kept.append((closed["step_after"], self._shares))
@@ -210,7 +204,6 @@ class Timeline:
 
     def finish(self, step_s: float = 0.0) -> Stalls:
         """Compute the result. No entries may follow. ``step_s`` is an undisturbed step's time, if known."""
-        commits = len(self.gaps)
         steps = undisturbed(self.gaps) or [gap.seconds / gap.stretch for gap in self.gaps]
         expected = step_s or median(steps or [0.0])
         gap, self._gap = self._gap, None
@@ -219,7 +212,7 @@ class Timeline:
         useful = sum(contributors for _, contributors in self.kept) / self.replicas * expected
         effective = min(1.0, useful / self.now) if self.now > 0 else 0.0
         lost, shrunk = _lost(self.gaps, expected), self._lacked / self.replicas * expected
-        return Stalls(expected, lost, effective, self.rounds, commits, self.rolled_back, shrunk)
+        return Stalls(expected, lost, effective, self.rolled_back, shrunk)
 
 
 def undisturbed(gaps: list[Gap]) -> list[float]:

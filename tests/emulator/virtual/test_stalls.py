@@ -74,7 +74,7 @@ def test_empty_logs_and_logs_without_commits_are_handled():
     log.t += 50
     log.put("end", [], "stopped")
     found = log.stalls()
-    assert (found.expected, found.effective, found.commits, found.rounds) == (0.0, 0.0, 0, 1)
+    assert (found.expected, found.effective) == (0.0, 0.0)
     assert found.lost["other"] == pytest.approx(50.0)
 
 
@@ -82,7 +82,7 @@ def test_a_clean_run_loses_nothing_and_its_start_is_no_stall():
     log = clean()
     assert lost(log) == {}
     found = log.stalls()
-    assert (found.expected, found.commits, found.rounds) == (pytest.approx(10.0), 5, 6)
+    assert found.expected == pytest.approx(10.0)
     assert found.effective == pytest.approx(50.0 / 150.0)
 
 
@@ -281,7 +281,8 @@ def test_the_stall_categories_add_up_to_the_lost_time():
     end = max(e[1] for e in log)
     assert found.rolled_back == 1
     again = found.expected * found.rolled_back
-    useful = found.expected * found.commits - again
+    commits = sum(e[7]["outcome"] == "committed" for e in log if e[0] == "head" and e[7])
+    useful = found.expected * commits - again
     tail = found.expected  # the last gap has no commit, and its first second is a step that was due
     assert sum(found.lost.values()) == pytest.approx(end - begin - useful - tail)
 

@@ -39,7 +39,7 @@ def _summary(steps=200, invariants=None, faults="none", mtbf_minutes=None, **mea
         ],
     )
     lost = {"detect": 60.0, "reconfigure": 2.0, "retry": 20.0, "join": 5.0, "other": 0.5}
-    stalls = Stalls(20.25, lost, 0.876543, 207, 202, 2)
+    stalls = Stalls(20.25, lost, 0.876543, 2)
     values = {"wall_seconds": 12.5, "check_seconds": 1.25, "peak_rss_bytes": 300 << 20}
     known = {"trace_hash": "ab" * 16, "trace_sums": {-1: (3, 255), 0: (10, 1)}}
     found = {"agreement": {"checked": 5, "violated": 0}} if invariants is None else invariants
