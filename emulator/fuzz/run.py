@@ -8,7 +8,6 @@ import gc
 import hashlib
 import signal
 import sys
-import time
 import traceback
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -35,7 +34,7 @@ COLLECT_EVERY = 16  # cases between two collections of garbage
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a case. Only ``wall_seconds`` depends on the machine.
+    """The result of a case, which does not depend on the machine.
 
     labels:   what failed, for grouping: invariants' names, "stuck", or an error and its place; () if nothing
     details:  the same failures in readable form
@@ -55,7 +54,6 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     struck: dict[str, int] = {}
     events: dict[str, int] = {}
     virtual_seconds: float = 0.0
-    wall_seconds: float = 0.0
 
 
 class Ran(msgspec.Struct, frozen=True):
@@ -92,7 +90,6 @@ def judge(case: Case, seconds: float = MOST_SECONDS) -> Verdict:
 
 def run(case: Case, seconds: float = MOST_SECONDS) -> Ran:
     """Run ``case`` to its end, or for ``seconds`` of CPU time, and check it."""
-    began = time.monotonic()
     entries: list[Any] = []
     emulation = Emulation(settings_of(case), case.schedule, entries.append, corpus=Names(), points=True)
     labels, details, result = _carry_out(emulation, entries, seconds)
@@ -116,7 +113,6 @@ def run(case: Case, seconds: float = MOST_SECONDS) -> Ran:
         struck=dict(Counter(fault.point for fault in emulation.faults_injected if fault.point)),
         events=dict(_events(entries) + Counter({"jobs given up": int(bool(emulation.given_up))})),
         virtual_seconds=round(emulation.now, 6),
-        wall_seconds=time.monotonic() - began,
     )
     return Ran(verdict, entries, result)
 

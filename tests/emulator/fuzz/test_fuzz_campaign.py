@@ -6,6 +6,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -70,20 +71,16 @@ def test_a_short_campaign_finds_no_failure_in_the_real_protocol():
     assert [(v.number, v.labels, v.details) for v in found if v.labels] == []
 
 
-def same(verdict):
-    return msgspec.structs.replace(verdict, wall_seconds=0.0)
-
-
 @pytest.mark.slow
 def test_a_campaign_finds_the_same_with_two_processes_as_with_one():
     one, two = (list(verdicts(SEED, jobs, 20, None)) for jobs in (1, 2))
-    assert [same(v) for v in one] == [same(v) for v in two]
+    assert one == two
 
 
 def test_a_campaign_finds_the_same_on_a_ray_cluster_as_in_one_process():
     pytest.importorskip("ray", reason="the extra ray is not installed")
     local, cluster = (list(verdicts(SEED, 2, 20, None, engine)) for engine in ("local", "ray"))
-    assert [same(v) for v in local] == [same(v) for v in cluster]
+    assert local == cluster
 
 
 def test_missing_ray_gives_a_one_line_error(tmp_path, monkeypatch):
@@ -152,8 +149,9 @@ def test_an_assertion_and_a_stalled_job_count_as_failures(monkeypatch):
 def test_a_case_that_never_ends_is_reported():
     case = PLAIN
     endless = msgspec.structs.replace(case, job={**case.job, "steps": 10**6, "max_virtual_hours": 1e5})
-    found = judge(endless, seconds=0.2)
-    assert found.labels == (SLOW,) and found.wall_seconds < 20
+    began = time.monotonic()
+    assert judge(endless, seconds=0.2).labels == (SLOW,)
+    assert time.monotonic() - began < 20
 
 
 def test_a_deadline_that_passes_in_a_finalizer_prints_no_traceback(monkeypatch):
