@@ -176,12 +176,6 @@ class Hosts:
 
     # -- the rest ------------------------------------------------------------------------------------------
 
-    def _inject(self, command: commands.Inject, now: float) -> None:
-        self._job.inject(command.faults, now)
-
-    def _detach(self, command: commands.Detach, now: float) -> None:
-        self.detach(command.replica)
-
     def _ask(self, command: commands.AskToLeave | commands.AskToGrow, now: float) -> None:
         leader = self.teams.get(command.life, {}).get(0)
         if leader is not None:
@@ -202,11 +196,11 @@ def other_configuration(config: JobConfig) -> JobConfig:
     return msgspec.structs.replace(config, samples_per_step=config.samples_per_step + 1)
 
 
-HEAR: dict[type[commands.HubMessage], Callable[[Hosts, Any, float], None]] = {
+HEAR: dict[type[commands.HubMessage], Callable[[Hosts, Any, float], object]] = {
     commands.Start: Hosts._start,
     commands.End: Hosts._end,
-    commands.Inject: Hosts._inject,
-    commands.Detach: Hosts._detach,
+    commands.Inject: lambda hosts, command, now: hosts._job.inject(command.faults, now),
+    commands.Detach: lambda hosts, command, now: hosts.detach(command.replica),
     commands.AskToLeave: Hosts._ask,
     commands.AskToGrow: Hosts._ask,
     commands.Forget: Hosts._forget,

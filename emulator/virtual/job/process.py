@@ -524,17 +524,11 @@ class Process(ProcessState):
     def watched(self, change: s.Change, now: float) -> None:
         self.handle(e.Watched(change), now)
 
-    def exit(self, effect: f.Exit, now: float) -> None:
-        self.job.hosts.left(self, effect.reason, effect.restart, now)
-
     def finish(self, effect: f.Finish, now: float) -> None:
         """Log the job's end at this rank. The leader exits, and the launcher then ends the other ranks."""
         self.job.log(self.entry("over", now, effect.step, effect.lineage))
         if self.address[1] == 0:
             self.job.hosts.left(self, "it has trained to the end", False, now)
-
-    def note(self, effect: f.Note, now: float) -> None:
-        self.job.the_hub.noted(self, effect, now)
 
     def die_of(self, reason: str, now: float) -> None:
         """The device or the host failed: report a fatal error to the protocol, which ends the process."""
@@ -580,7 +574,7 @@ CARRY_OUT: Final[dict[type[f.Effect], Callable[[Process, Any, float], None]]] = 
     f.FreeSums: lambda process, effect, now: process.device.free_sums(effect.round),
     f.SetTimer: Process.set_timer,
     f.StoreCall: Process.store_call,
-    f.Exit: Process.exit,
+    f.Exit: lambda process, effect, now: process.job.hosts.left(process, effect.reason, effect.restart, now),
     f.Finish: Process.finish,
-    f.Note: Process.note,
+    f.Note: lambda process, effect, now: process.job.the_hub.noted(process, effect, now),
 }
