@@ -72,14 +72,9 @@ WHEN: Final = {
 }
 
 
-def replicas_hit(fault: AnyFault, shape: JobShape) -> list[int]:
-    """Return the replicas that ``fault`` names. There are none for a fault of the whole job."""
-    return sorted({replica for replica, _ in fault.target().ranks(shape)})
-
-
 def in_words(fault: AnyFault, shape: JobShape, rank: int, point: str) -> str:
     """Describe ``fault``, which has begun at ``point`` in that ``rank`` of a replica."""
-    hit = replicas_hit(fault, shape)
+    hit = sorted(fault.target().replicas(shape))
     replicas = f"replica {some(list(map(str, hit)))}" if hit else "every replica"
     target = fault.target().name
     if target in ("host", "rack"):

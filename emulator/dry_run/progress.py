@@ -20,7 +20,7 @@ from ftruntime.log.noted_config import CONFIG, noted_config
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.head import Commit
 
-from ._fault_words import in_words, replicas_hit
+from ._fault_words import in_words
 from ._start_phase import FILES, slowest_phase
 from ._story import EVENTS, Event, Injected, timed
 from .faults import struck_file
@@ -175,7 +175,7 @@ class ProgressWatch:
             rank, point, step = msgspec.structs.astuple(injected)
             if point in OUTSIDE_STEPS:  # a process without a state does not know the job's step
                 step = self._commit.step if self._commit else 0
-            replicas = replicas_hit(fault, shape)
+            replicas = sorted(fault.target().replicas(shape))
             words, name = in_words(fault, shape, rank, point), f"{kind_of(fault)} at {point}"
             self._tell(Event(time.monotonic() - self._began, step, "fault", words, replicas, name))
 
