@@ -3,7 +3,7 @@
 import sys
 import warnings
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -81,15 +81,8 @@ def _for_each(machine: Machine, name: str, /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _lazy_kernel(machine: Machine, name: str) -> Callable[..., Any]:
-    kernel: Kernel | None = None
-
-    def run(*args: Any, **kwargs: Any) -> Any:
-        nonlocal kernel
-        if kernel is None:
-            kernel = Kernel(machine, operator_named("aten", name))
-        return kernel.run(args, kwargs)
-
-    return run
+    kernel = cache(lambda: Kernel(machine, operator_named("aten", name)))
+    return lambda *args, **kwargs: kernel().run(args, kwargs)
 
 
 def _record_stream(machine: Machine, tensor: Tensor, stream: torch.Stream) -> None:

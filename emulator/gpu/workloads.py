@@ -248,7 +248,5 @@ def _is_dense(tensor: Tensor) -> bool:
 
 def distinct_bytes(tensor: Tensor) -> int:
     """Return the size of a tensor in which the elements of an expanded dimension count once."""
-    size = tensor.itemsize
-    for length, stride in zip(tensor.shape, tensor.stride(), strict=True):
-        size *= length if stride else min(1, length)
-    return size
+    dimensions = zip(tensor.shape, tensor.stride(), strict=True)
+    return tensor.itemsize * math.prod(length if stride else min(1, length) for length, stride in dimensions)

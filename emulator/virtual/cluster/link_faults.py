@@ -241,11 +241,8 @@ class LinkFaults:
 
     def bandwidth(self, source: Address, target: Address, time: float) -> float:
         """Return the factor by which faults scale the bandwidth of the link at ``time``."""
-        factor = 1.0
-        for fault in self._faults:
-            if fault.kind is LinkFaultKind.BANDWIDTH and fault.hits(source, target, time):
-                factor *= fault.amount
-        return factor
+        slowing = (fault for fault in self._faults if fault.kind is LinkFaultKind.BANDWIDTH)
+        return math.prod((fault.amount for fault in slowing if fault.hits(source, target, time)), start=1.0)
 
     def in_order(self, source: Address, target: Address, arrival: float) -> float:
         """Return ``arrival``, delayed if needed so that no message overtakes another on this link."""
