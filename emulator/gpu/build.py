@@ -10,21 +10,19 @@ from ftruntime.system.native import build_library, needs_compiling
 SOURCE: Final = Path(__file__).with_name("backend.cpp")
 
 
-def _flags_and_key() -> tuple[list[str], str]:
+def _flags() -> list[str]:
     spec = importlib.util.find_spec("torch")
     assert spec is not None and spec.origin is not None, "fthsdp depends on torch"
     root = Path(spec.origin).parent
     flags = ["-std=c++20", "-O1", "-DNDEBUG", "-fvisibility-inlines-hidden", f"-I{root / 'include'}"]
     flags += [f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"]
-    return flags, torch_version()
+    return flags
 
 
 def build_backend() -> Path:
     """Return the library for the installed torch. The first call compiles it. Raises BuildError."""
-    flags, key = _flags_and_key()
-    return build_library(SOURCE, flags, key=key)
+    return build_library(SOURCE, _flags(), key=torch_version())
 
 
 def backend_needs_compiling() -> bool:
-    flags, key = _flags_and_key()
-    return needs_compiling(SOURCE, flags, key=key)
+    return needs_compiling(SOURCE, _flags(), key=torch_version())
