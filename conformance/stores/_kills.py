@@ -10,6 +10,8 @@ import signal
 import sys
 import threading
 import time
+import traceback
+from itertools import islice
 from types import FrameType
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -64,12 +66,8 @@ def _site(frame: FrameType, function: Any) -> Site:
     module = function.__module__ or type(function.__self__).__module__
     if module.partition(".")[0] in PURE or frame.f_globals.get("__name__", "").partition(".")[0] in CALLERS:
         return ()
-    lines: list[str] = []
-    caller: FrameType | None = frame
-    while caller is not None and len(lines) < FRAMES:
-        lines.append(f"{os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}")
-        caller = caller.f_back
-    return (function.__name__, *lines)
+    stack = islice(traceback.walk_stack(frame), FRAMES)
+    return (function.__name__, *(f"{os.path.basename(at.f_code.co_filename)}:{line}" for at, line in stack))
 
 
 def connect_victim(connect: Connect, endpoint: Endpoint, patience_s: float) -> s.View:

@@ -3,6 +3,7 @@
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Final, NamedTuple
 
 from conformance.broken import Broken, hold
@@ -29,27 +30,25 @@ class Count(NamedTuple):
 
 def swap(connect: Connect, endpoint: Endpoint, patience_s: float, me: int) -> Count:
     """Repeatedly write this process's record and try to replace the head, as fast as the store answers."""
-    place = Place(Served(endpoint, connect), patience_s)
-    member = place.member()
-    begun = member.read().head
-    if begun is None:  # the others have a store of their own
-        place.close()
-        return Count(0, [], 0)
-    deadline = time.monotonic() + patience_s
-    while True:  # begin together: one process may need seconds longer to start
-        member.ask(s.Put(record(me, 0)))
-        if len(member.read().records) > 1 or time.monotonic() > deadline:
-            break
-        member.wait(0.01)
-    taken, turn, end = [], 0, time.monotonic() + TURNS_S
-    while turn < TURNS and (turn < FEWEST_TURNS or time.monotonic() < end):
-        turn += 1
-        member.ask(s.Put(record(me, 0, turn)))
-        before = member.ask(s.Read(True)).head
-        answer = member.ask(cas(before, following(before, me * TURNS + turn)))
-        if answer.taken:
-            taken.append(answer.head.version)
-    place.close()
+    with closing(Place(Served(endpoint, connect), patience_s)) as place:
+        member = place.member()
+        begun = member.read().head
+        if begun is None:  # the others have a store of their own
+            return Count(0, [], 0)
+        deadline = time.monotonic() + patience_s
+        while True:  # begin together: one process may need seconds longer to start
+            member.ask(s.Put(record(me, 0)))
+            if len(member.read().records) > 1 or time.monotonic() > deadline:
+                break
+            member.wait(0.01)
+        taken, turn, end = [], 0, time.monotonic() + TURNS_S
+        while turn < TURNS and (turn < FEWEST_TURNS or time.monotonic() < end):
+            turn += 1
+            member.ask(s.Put(record(me, 0, turn)))
+            before = member.ask(s.Read(True)).head
+            answer = member.ask(cas(before, following(before, me * TURNS + turn)))
+            if answer.taken:
+                taken.append(answer.head.version)
     return Count(begun.version, taken, turn)
 
 
@@ -104,7 +103,5 @@ def written(place: Place, count: int = 40) -> s.View:
 
 def look(connect: Connect, endpoint: Endpoint, patience_s: float) -> s.View:
     """Connect a new client to the store, and return the head, records and leases that it reads."""
-    place = Place(Served(endpoint, connect), patience_s)
-    view = place.member().read()
-    place.close()
-    return view
+    with closing(Place(Served(endpoint, connect), patience_s)) as place:
+        return place.member().read()

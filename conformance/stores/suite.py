@@ -81,15 +81,13 @@ class ConsensusStoreConformance(Conformance):
     def place(self, served: Served) -> Iterator[Place]:
         if not isinstance(served, Served):
             raise Misuse(f"the fixture 'served' gives {cut(served, 80)}, and not a conformance.stores.Served")
-        place = Place(served, self.patience_s)
-        yield place
-        place.close()
+        with contextlib.closing(Place(served, self.patience_s)) as place:
+            yield place
 
     @pytest.fixture
     def relay(self, served: Served) -> Iterator[Relay]:
-        relay = Relay(served.endpoint)
-        yield relay
-        relay.close()
+        with contextlib.closing(Relay(served.endpoint)) as relay:
+            yield relay
 
     # -- other processes -------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ write must complete exactly once. A late write to a revoked buffer must not reac
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from typing import Any, ClassVar
 
@@ -175,9 +176,6 @@ class WireConformance(Conformance):
     def test_g9_a_neighbour_with_other_slots_is_refused(self, make: Make, pair: tuple[End, End]) -> None:
         one, _ = pair
         stranger = End(make, 2, slots=SLOTS + 1)
-        try:
-            with pytest.raises(WireError) as refused:
-                one.wire.meet(stranger.me, stranger.wire.card)
-            assert str(refused.value) and "\n" not in str(refused.value)
-        finally:
-            stranger.wire.close()
+        with closing(stranger.wire), pytest.raises(WireError) as refused:
+            one.wire.meet(stranger.me, stranger.wire.card)
+        assert str(refused.value) and "\n" not in str(refused.value)
