@@ -5,9 +5,7 @@ the two, so an outage cannot look like a frozen rank.
 """
 
 import contextlib
-import ctypes
 import enum
-import functools
 import os
 import struct
 from collections.abc import Sequence
@@ -16,6 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from .failure_record import FailureRecord
+from .step_count import memory_file
 
 VARIABLE: Final = "FTHSDP_HEARTBEAT"
 ON_HOST: Final = 1 << 31  # is set in a site, unless its line waits for a device or for other ranks
@@ -125,11 +124,6 @@ def _combined_cleanup(parts: Sequence[Cleanup]) -> Cleanup | None:
     return Cleanup(first, all(part.waits for part in parts)) if parts else None
 
 
-@functools.cache
-def _memory_file(pid: int) -> int:
-    return int(ctypes.CDLL(None).memfd_create(b"fthsdp-heartbeats", 1))  # closed on exec
-
-
 class Slot(NamedTuple):
     """The place of one rank's heartbeat in an open memory file."""
 
@@ -139,7 +133,7 @@ class Slot(NamedTuple):
     @classmethod
     def create(cls, local_rank: int) -> Slot:
         """Return an empty slot for a rank that this process is about to start."""
-        slot = cls(_memory_file(os.getpid()), local_rank * _SLOT_BYTES)
+        slot = cls(memory_file(b"fthsdp-heartbeats", os.getpid()), local_rank * _SLOT_BYTES)
         os.pwrite(slot.file, bytes(_SLOT_BYTES), slot.offset)
         slot.write(0, Vitals())
         slot.write_cleanup(0, 0, None)

@@ -107,19 +107,20 @@ def file_time() -> float:
 
 
 @functools.cache
-def _memory_file(pid: int) -> int:
-    return int(ctypes.CDLL(None).memfd_create(b"fthsdp-steps", 1))  # closed on exec; some Pythons lack it
+def memory_file(name: bytes, pid: int) -> int:
+    return int(ctypes.CDLL(None).memfd_create(name, 1))  # closed on exec; some Pythons lack it
 
 
 def new_slot(position: int) -> str:
     """Clear the count of the rank at ``position``, and return the value of its ``VARIABLE``."""
-    file = _memory_file(os.getpid())
+    file = memory_file(b"fthsdp-steps", os.getpid())
     os.pwrite(file, bytes(SLOT.size), position * SLOT.size)
     return f"/proc/{os.getpid()}/fd/{file}:{position}"
 
 
 def read_slot(position: int) -> StepCount:
-    return StepCount(*SLOT.unpack(os.pread(_memory_file(os.getpid()), SLOT.size, position * SLOT.size)))
+    file = memory_file(b"fthsdp-steps", os.getpid())
+    return StepCount(*SLOT.unpack(os.pread(file, SLOT.size, position * SLOT.size)))
 
 
 class StepCounter:
