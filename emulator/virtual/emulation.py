@@ -31,7 +31,7 @@ from .devices.compute_time import ComputeModel
 from .devices.corpus import LOCALES, Corpus, FakerCorpus, Readable, Samples
 from .devices.fingerprint import FingerprintDevice, Shared
 from .devices.hardware import ComputeConfig, MemoryConfig, NetworkConfig, slots_bytes
-from .engine.kernel import Kernel, settled_heap
+from .engine.kernel import Kernel, Lane, settled_heap
 from .faults.injector import Injector
 from .faults.kinds import ON_RANKS, ON_THE_HUB
 from .job.commands import COMMAND_S, SEES_DEATH_S, Command, Inject, Report
@@ -85,7 +85,7 @@ class Emulation:
         network = NetworkConfig(buildings=self.shape.buildings_used, uplink_gbps=uplink_gbps)
         self.network = Network(replicas, ranks, network)
         self.kernel = Kernel(self.network.lookahead, levels(ranks, self.config.fan_out))
-        self.lanes = [self.kernel.lane(position) for position in range(ranks)]
+        self.lanes = [Lane(self.kernel, position) for position in range(ranks)]
         self.votes: list[ProcessState] | None = None  # ranks that voted yes, while ``LockStep`` records
         self.alike = LockStep(self)
         self.kernel.runner, self.kernel.settle = self.alike.run, self.alike.settle

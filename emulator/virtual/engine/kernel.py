@@ -181,10 +181,6 @@ class Kernel:
         self._generations = 0
         self._instant = -1.0
 
-    def lane(self, number: int) -> Lane:
-        """A new, empty lane."""
-        return Lane(self, number)
-
     def lane_opened(self, lane: Lane, time: float) -> None:
         """Record that ``lane`` now has an event at ``time``, and mark the lane as active if it was idle."""
         kind = lane.number < self.inner_lanes

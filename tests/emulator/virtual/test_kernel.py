@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from emulator.virtual.engine.kernel import Kernel, KernelError, settled_heap
+from emulator.virtual.engine.kernel import Kernel, KernelError, Lane, settled_heap
 
 
 def _recorder(kernel, seen):
@@ -89,7 +89,7 @@ def test_lanes_run_ahead_of_remote_events_that_cannot_affect_them_yet():
     """What is due afar touches them ``horizon`` later; of one instant, it comes last and by key."""
     kernel, seen = Kernel(), []
     kernel.horizon = 1.0
-    record, lane = _recorder(kernel, seen), kernel.lane(0)
+    record, lane = _recorder(kernel, seen), Lane(kernel, 0)
     for time in (1.0, 2.9, 3.0):
         lane.at(time, record, f"lane at {time}")
     kernel.afar(2.0, (2,), record, "second")
