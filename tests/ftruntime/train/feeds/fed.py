@@ -27,6 +27,8 @@ class FedJob:
     def restart(self, replica):
         ranks = self.given.ranks_per_replica
         before = self.feeds.get(replica)
+        for feed in before or ():  # left to the garbage collector, each worker would take 5 s to end
+            feed.close()
         self.feeds[replica] = [feed_of(self.make(), **self.options) for _ in range(ranks)]
         for index, feed in enumerate(self.feeds[replica]):
             if self.state:
