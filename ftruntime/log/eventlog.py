@@ -76,12 +76,6 @@ class EventLog:
         if len(block) == BLOCK_ENTRIES:
             self._flush()
 
-    def flush(self) -> None:
-        """Pass all entries to the operating system, so that they survive a kill. Raises LogError."""
-        if self._block:
-            self._flush()
-            self._collect(0)
-
     def _flush(self) -> None:
         self._fold_hashes()
         block, self._block = self._block, []

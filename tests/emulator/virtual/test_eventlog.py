@@ -108,7 +108,8 @@ def test_flushed_entries_are_readable_after_the_writer_is_killed_within_a_block(
     path = tmp_path / "events.log"
     log = EventLog(path)
     log(["meta", 0.0, {}])
-    log.flush()
+    log._flush()
+    log._collect(0)
     whole = path.read_bytes()
     assert list(LogReader(path)) == [["meta", 0.0, {}]]
     log(["last_fault", 1.0])
