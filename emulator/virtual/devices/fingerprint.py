@@ -332,10 +332,6 @@ class FingerprintDevice:
             if self.shared.retention == "host":
                 self.host.give(self._grad_bytes)
 
-    def warm_up(self, now: float) -> float:
-        """Run a warm-up step whose result is discarded, and return its completion time."""
-        return self.compute.enqueue(now, self.shared.compute.config.first_step_s, self.slow)
-
     # -- FTAR --------------------------------------------------------------------------------------
 
     def exchange(

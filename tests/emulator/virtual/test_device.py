@@ -256,7 +256,7 @@ def test_a_slow_device_takes_longer_until_the_fault_ends():
     device.slow_down((Slowdown(0.0, 1e6, 3.0),))
     assert device.launch(RANGES, corpus(), False, 0.0).ready == (6.0, 9.0)
     assert device.freeze(ROOT, 0.0) == 3.0 * MEMORY.state / 100.0
-    assert device.warm_up(1e6) == 1e6 + 9.0
+    assert device.launch(RANGES, corpus(), False, 1e6).ready == (1e6 + 2.0, 1e6 + 3.0)
 
 
 @pytest.mark.parametrize(
