@@ -27,7 +27,7 @@ from ftruntime.stores.query import Connect
 
 from ..gpu.timing.recording import MIN_STEPS_IF_DROPPED
 from .faults import SCRIPT_STEPS, has_struck, script_steps
-from .progress import Progress, patience_s, report_stall, write_commit, write_progress
+from .progress import STALL, Progress, patience_s, write_commit, write_progress
 from .report import EXTENDED, Substitute, report
 from .settings import DryRunSettings
 
@@ -99,7 +99,7 @@ class Pacing:
         why = next(filter(None, (self._delay_of(head, replica) for replica in self._absent(head))), "")
         why = why or ("the disk is full" if self._cannot_save_last(head) else "")
         if why and self._waited_s > self._patience_s:
-            report_stall(self._dry_run.folder, f"after {self._waited_s:.0f} s, {why}")
+            (self._dry_run.folder / STALL).write_text(f"after {self._waited_s:.0f} s, {why}")
         elif why and self._driver.loop.now() < latest:
             self._driver._waits._step_ticks = 0  # or the leader would warn of this wait
             self._driver.loop.after(POLL_S, partial(self._wait, round, latest, vote))

@@ -60,10 +60,6 @@ def busy_file(folder: Path, replica: int) -> Path:
     return folder / "lives" / f"busy-{replica}"
 
 
-def report_stall(folder: Path, why: str) -> None:
-    (folder / STALL).write_text(why)
-
-
 def patience_s(dry_run: DryRunSettings, config: JobConfig, start_s: float) -> float:
     """Return how long a sound job may stand still under its faults, if a start takes ``start_s``."""
     seconds = config.timeouts.round + 2 * config.timeouts.chunk + 3 * start_s
