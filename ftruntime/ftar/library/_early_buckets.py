@@ -41,12 +41,10 @@ class EarlyBuckets:
         wanted, ready = self._wanted, self._wanted.ready
         try:
             if self._has_store and ready == len(wanted.sums):
-                self._rendezvous.say("offer", wanted.round, wanted.members, ready, wanted.given_up)
+                self._rendezvous.say(wanted, "offer", ready)
             elif self._has_store:
                 count = max(ready, self._usual)
-                self._may_start = self._rendezvous.lowest_offer(
-                    wanted.round, wanted.members, count, wanted.given_up
-                )
+                self._may_start = self._rendezvous.lowest_offer(wanted, count)
         except Failure:  # a slow store only ends the overlap, and a lost one fails a later request
             self._has_store = False
         if ready == len(wanted.sums):

@@ -88,9 +88,7 @@ class Works:
 def may_await_body(wanted: Summing, works: Works, rendezvous: Rendezvous) -> bool:
     """Return whether ``works`` may wait for a member that starts one of them only after its loop's body. That
     member is not late until this one has started its own last collective."""
-    return works.started < len(wanted.sums) and rendezvous.has_shorter_pass(
-        wanted.round, wanted.members, works.started, wanted.given_up
-    )
+    return works.started < len(wanted.sums) and rendezvous.has_shorter_pass(wanted, works.started)
 
 
 class Watchdog:
@@ -164,12 +162,12 @@ class Watchdog:
             started, finished = works.started, works.finished
             if published != (count := started if is_waiting else 0):
                 published = count
-                self._rendezvous.say("started", wanted.round, wanted.members, published, wanted.given_up)
+                self._rendezvous.say(wanted, "started", published)
             before, progress = progress, (started, finished, self._computed)
             early = wanted.early()
             if progress == before and not has_ended_pass and 0 < early <= started < len(wanted.sums):
                 has_ended_pass = True
-                self._rendezvous.say("early", wanted.round, wanted.members, early, wanted.given_up)
+                self._rendezvous.say(wanted, "early", early)
             is_overdue = progress == before and is_waiting and deadline.has_passed(time.monotonic())
             if (
                 progress != before
@@ -181,15 +179,13 @@ class Watchdog:
                 deadline, is_extended = Deadline(self._extra_s, time.monotonic()), True
             elif is_overdue:
                 # A blocked driver or a slow connection is no fault, unless some member is missing.
-                self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up, finished)
+                self._rendezvous.accuse_late(wanted, finished)
                 if is_running:
                     raise failure(ErrorClass.PEER_LOST, f"all-reduce: timed out after {self._limit_s:g} s")
 
     def _spares_a_member(self, finished: int) -> bool:
         wanted = self._wanted
-        return self._works.is_patient and self._rendezvous.has_late_member(
-            wanted.round, wanted.members, wanted.given_up, finished
-        )
+        return self._works.is_patient and self._rendezvous.has_late_member(wanted, finished)
 
     def _ask_device(self) -> bool:
         """Update the counts, unless the driver is blocked. Return whether a collective is known to run."""

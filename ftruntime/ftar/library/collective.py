@@ -234,7 +234,7 @@ class Collective:
             synchronize_stream(device)
             whole = True
             if not alone:
-                self._rendezvous.confirm(wanted.round, wanted.members, self._timeout_s, wanted.given_up)
+                self._rendezvous.confirm(wanted, self._timeout_s)
         except Failure as error:
             error.whole = whole
             self._end_group()
@@ -267,7 +267,7 @@ class Collective:
             is_unexplained = error.report.error_class is ErrorClass.PEER_LOST and not error.report.accused
             may_accuse = has_waited and is_unexplained and not wanted.given_up()
             if may_accuse and not may_await_body(wanted, works, self._rendezvous):
-                self._rendezvous.accuse_late(wanted.round, wanted.members, wanted.given_up, works.finished)
+                self._rendezvous.accuse_late(wanted, works.finished)
             raise
         self._busy = False
 
@@ -288,7 +288,7 @@ class Collective:
             check_given_up(wanted.given_up)  # the watchdog may have aborted the group
             works.start(partial(self._sum, values, wanted.given_up, may_be_held), connects)
         self._early = wanted.early() or self._early
-        self._rendezvous.say("submitted", wanted.round, wanted.members, 0, wanted.given_up)
+        self._rendezvous.say(wanted, "submitted")
         idle, finished = 0, works.finished
         while self._check_off(works, wanted.given_up):
             idle, finished = rest(idle if finished == works.finished else 0), works.finished
@@ -327,7 +327,7 @@ class Collective:
         members = wanted.members
         if members != self._met[1]:
             self._end_group()
-        kept = self._rendezvous.come(round, members, self._made, timeout_s, wanted.given_up)
+        kept = self._rendezvous.come(wanted, self._made, timeout_s)
         self._met = (round, members)
         if kept:
             return

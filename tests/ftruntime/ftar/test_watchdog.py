@@ -350,9 +350,7 @@ def test_a_ring_that_cannot_share_its_counts_sums_after_the_backward_pass(monkey
     monkeypatch.setattr(Rendezvous, "lowest_offer", lowest_offer)
     if cause == "a member of 0.10":
         say = Rendezvous.say
-        monkeypatch.setattr(
-            Rendezvous, "say", lambda me, word, *rest: word == "offer" or say(me, word, *rest)
-        )
+        monkeypatch.setattr(Rendezvous, "say", lambda *given: "offer" in given or say(*given))
     with library.ring(PATIENCE_S) as ring:
         futures, events = library.begin(ring, [3, BUCKETS, 3])
         until(lambda: asked == {0, 2} and library.started[1] == BUCKETS)
