@@ -48,11 +48,6 @@ class TextFileCorpus:
             self._index(number, path, document_bytes)
         self._cached = lru_cache(maxsize=cached)(self._read)
 
-    @property
-    def documents(self) -> int:
-        """How many documents one pass over the corpus has."""
-        return len(self._starts)
-
     def tokens(self, stream: int, index: int) -> bytes:
         """Return the bytes of one document. Raises ConfigError if its file is now unreadable or too short."""
         if not 0 <= stream < self._streams:

@@ -16,7 +16,7 @@ TEXT = "Erste Zeile.\nZweite Zeile, länger.\n\nNeuer Absatz.\n\n\n第三段落�
 
 
 def one_pass(corpus, streams):
-    return [corpus.tokens(d % streams, d // streams) for d in range(corpus.documents)]
+    return [corpus.tokens(d % streams, d // streams) for d in range(len(corpus._starts))]
 
 
 def write(folder, name, text):
@@ -42,7 +42,7 @@ def test_one_pass_reads_every_byte_once_without_splitting_characters(text, strea
 
 def test_after_the_last_document_the_first_comes_again(tmp_path):
     corpus = TextFileCorpus(write(tmp_path, "a.txt", TEXT), streams=2, document_bytes=32)
-    total = corpus.documents
+    total = len(corpus._starts)
     assert total > 2 and len(set(one_pass(corpus, 2))) == total
     assert [corpus.tokens(0, n) for n in range(total)] == [corpus.tokens(0, n + total) for n in range(total)]
 
