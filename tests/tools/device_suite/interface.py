@@ -58,9 +58,6 @@ class Device(Protocol):
     def abort(self, now: float) -> None:
         """Stop the forward and backward pass that ``launch`` has started."""
 
-    def warm_up(self, now: float) -> float:
-        """Run a step whose result is thrown away, and return the time at which it ends."""
-
     def exchange(
         self, round: Round, geometry: Geometry, index: int, tapped: bool = False, zeros: bool = False
     ) -> Exchange:

@@ -164,7 +164,7 @@ class DeviceConformance(Conformance):
         rank, now = Rank(bench), 1000.0
         ready = rank.device.launch(ranges(1), corpus(1), False, now).ready
         assert len(ready) == len(bench.buckets) and now <= ready[0] and list(ready) == sorted(ready)
-        assert rank.device.freeze("a", now) >= now and rank.device.warm_up(now) >= now
+        assert rank.device.freeze("a", now) >= now
 
     def test_g11_a_snapshot_comes_back_to_the_bit(self, bench: Bench) -> None:
         rank, later = Rank(bench), Rank(bench, 1)
