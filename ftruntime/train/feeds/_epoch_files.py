@@ -63,7 +63,8 @@ class EpochFiles:
         def watch(event: str, arguments: tuple[Any, ...]) -> None:
             if path := _overwritten(event, arguments):
                 written.add((event, path))
-                names = f"{path}/", f"{os.path.realpath(path)}/"
+                # Only an open follows a link. The others replace it.
+                names = f"{path}/", f"{os.path.realpath(path) if event == 'open' else path}/"
                 if any(one.startswith(names) for one in guarded) and not _is_harmless(event, arguments):
                     self._refused = path
                     self._check()
@@ -90,7 +91,9 @@ class EpochFiles:
 
 
 def _path_of(file: Any) -> str:
-    return "" if isinstance(file, int) else os.path.abspath(os.fsdecode(file))
+    with suppress(OSError, TypeError):  # the working directory is gone, or it is a descriptor
+        return os.path.abspath(os.fsdecode(file))
+    return ""
 
 
 def _has_content(path: str) -> bool:

@@ -1,5 +1,6 @@
 """An epoch that a dataset keeps in a file gives the plain loop's rows, or is refused before a wrong one."""
 
+import io
 import json
 import os
 import tempfile
@@ -221,6 +222,22 @@ class NamedByProcess(InFile):
         self.overwrite(epoch)
 
 
+class LinksLatest(NamedByEpoch):
+    def __init__(self, folder, way):
+        super().__init__(folder, way)
+        self.nameless = io.TextIOWrapper(io.BufferedReader(raw := Raw()))
+        raw.name = None
+
+    def set_epoch(self, epoch):
+        super().set_epoch(epoch)
+        (link := self.path.with_name(f"link-{os.getpid()}")).symlink_to(self.path)
+        link.replace(self.path.with_name("latest"))
+
+
+class Raw(io.BytesIO):
+    pass
+
+
 class Fetched(NamedByEpoch):
     """fsspec replaces the index of its cache, and reads it again, for each file."""
 
@@ -255,7 +272,9 @@ class Linked(InFile):
         return self.epoch + int(np.load(self.path.with_name("zero.npy"), mmap_mode="r+")[0])
 
 
-@pytest.mark.parametrize("kind", [NamedByEpoch, ReplacedByEqual, NamedByProcess, Fetched, Linked])
+@pytest.mark.parametrize(
+    "kind", [NamedByEpoch, ReplacedByEqual, NamedByProcess, LinksLatest, Fetched, Linked]
+)
 def test_an_epoch_that_changes_no_rows_of_another_process_gives_the_rows_of_the_plain_loop(tmp_path, kind):
     with closing(FedJob(lambda: started(kind(tmp_path, "replaced"), has_peers=True), 1)) as job:
         assert job.run(6).values() == THREE_EPOCHS
