@@ -311,7 +311,7 @@ from tests.ftruntime.train.feeds.test_epoch_files import SetsEpoch
 
 torch.manual_seed(0)
 model = torch.nn.Linear(1, 1)
-loader = torch.utils.data.DataLoader(SetsEpoch(pathlib.Path()), 2, num_workers=int(sys.argv[1]))
+loader = torch.utils.data.DataLoader(SetsEpoch(pathlib.Path(), sys.argv[2]), 2, num_workers=int(sys.argv[1]))
 for step in Trainer(model, torch.optim.SGD(model.parameters(), 0), loader).steps(until=6):
     for x in step:
         step.backward(model(x[:, None].float()).mean())
@@ -320,10 +320,16 @@ for step in Trainer(model, torch.optim.SGD(model.parameters(), 0), loader).steps
 
 @pytest.mark.slow
 @pytest.mark.forks
-@pytest.mark.parametrize(("ranks", "workers", "is_refused"), [(1, 2, True), (2, 0, True), (1, 0, False)])
-def test_a_launched_job_is_refused_in_one_line(tmp_path, ranks, workers, is_refused):
+@pytest.mark.parametrize(
+    ("ranks", "workers", "way"), [(1, 2, "text"), (1, 2, "replaced"), (2, 0, "text"), (1, 0, "text")]
+)
+def test_a_launched_job_is_refused_in_one_line(tmp_path, ranks, workers, way):
+    """A replaced file is refused in a worker, whose message torch wraps in a traceback."""
+    is_refused = ranks > 1 or workers > 0
     (tmp_path / "train.py").write_text(SCRIPT)
     with Processes(tmp_path) as job:
-        status = job.exit_status(job.fthsdp("launch", "--ranks", str(ranks), "--", "train.py", str(workers)))
+        status = job.exit_status(
+            job.fthsdp("launch", "--ranks", str(ranks), "--", "train.py", str(workers), way)
+        )
     assert bool(status) == ("epoch.npy, which the dataset reads" in job.output) == is_refused, job.output
     assert ranks > 1 or "Traceback" not in job.output, job.output  # the first rank refuses, and leaves
