@@ -15,8 +15,7 @@ def _flags() -> list[str]:
     assert spec is not None and spec.origin is not None, "fthsdp depends on torch"
     root = Path(spec.origin).parent
     flags = ["-std=c++20", "-O1", "-DNDEBUG", "-fvisibility-inlines-hidden", f"-I{root / 'include'}"]
-    flags += [f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"]
-    return flags
+    return [*flags, f"-L{root / 'lib'}", "-ltorch_cpu", "-lc10"]
 
 
 def build_backend() -> Path:

@@ -63,8 +63,9 @@ class EpochFiles:
         def watch(event: str, arguments: tuple[Any, ...]) -> None:
             if path := _overwritten(event, arguments):
                 written.add((event, path))
-                # Only an open follows a link. The others replace it.
-                names = f"{path}/", f"{os.path.realpath(path) if event == 'open' else path}/"
+                folder, name = os.path.split(path)  # only an open follows a link at the path's end
+                real = os.path.realpath(path) if event == "open" else f"{os.path.realpath(folder)}/{name}"
+                names = f"{path}/", f"{real}/"
                 if any(one.startswith(names) for one in guarded) and not _is_harmless(event, arguments):
                     self._refused = path
                     self._check()

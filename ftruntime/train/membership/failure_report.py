@@ -189,7 +189,7 @@ class FailureReport:
 
 def _line_of(error: BaseException) -> str:
     if isinstance(error, ConfigError) and "\nOriginal Traceback" in str(error):  # of a DataLoader's worker
-        return f"{ConfigError.__name__}: {str(error).splitlines()[-1].partition(': ')[2]}"
+        return f"{ConfigError.__name__}: {str(error).splitlines()[-1].split(': ', 1)[-1]}"
     return line_of(error, ConfigError if type(error) is MisfitError else type(error))  # the manual knows one
 
 

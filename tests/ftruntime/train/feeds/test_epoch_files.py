@@ -176,6 +176,19 @@ def test_new_workers_know_a_file_that_set_epoch_names(tmp_path):
         assert job.values() == THREE_EPOCHS[:8]
 
 
+class Resolving(SetsEpoch):
+    def read(self):
+        return int(self.path.resolve().read_text())
+
+
+def test_a_file_that_is_replaced_through_a_linked_folder_is_refused(tmp_path):
+    (tmp_path / "link").symlink_to(tmp_path)
+    with closing(FedJob(lambda: started(Resolving(tmp_path / "link", "replaced")), 1)) as job:
+        with pytest.raises(ConfigError, match=REFUSAL):
+            job.run(3)
+        assert job.values() == THREE_EPOCHS[:8]
+
+
 class Curriculum(InFile):
     def overwrite(self, epoch):
         if epoch == 2 or not self.path.exists():
