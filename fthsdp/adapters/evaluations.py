@@ -8,6 +8,8 @@ import contextlib
 import fcntl
 import json
 import logging
+import os
+import secrets
 import time
 from collections.abc import Iterator
 from operator import itemgetter
@@ -15,7 +17,6 @@ from pathlib import Path
 from typing import IO, Any, Final
 from unittest.mock import patch
 
-from ftruntime.checkpoints.catalogue import durable
 from ftruntime.train import ConfigError
 
 FORMAT: Final = 1
@@ -35,8 +36,12 @@ def write_evaluation(trainer: Any, earlier: int) -> None:
         "best": {name: getattr(trainer.state, name) for name in BEST},
         "callbacks": {name: one.state().get("attributes", {}) for name, one in _stateful(trainer).items()},
     }
-    file = folder_of(trainer) / f"{trainer.state.global_step}.json"
-    durable(file, json.dumps(content, default=float).encode())
+    partial = folder_of(trainer) / f"{secrets.token_hex(8)}.new"
+    with partial.open("w") as file:
+        json.dump(content, file, default=float)
+        file.flush()
+        os.fsync(file.fileno())
+    partial.replace(partial.with_name(f"{trainer.state.global_step}.json"))
 
 
 def read_evaluations(trainer: Any) -> int:
