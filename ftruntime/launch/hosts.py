@@ -113,6 +113,8 @@ class Hosts(Protocol):
     """Provides the machines on which replicas run. Each method concerns a replica's newest life, and none
     waits for a process. The defaults suit a single machine, which no spare can replace."""
 
+    lacks_journals: bool = False  # some ranks keep theirs in a folder that the launcher does not see
+
     def prepare(self, replica: Replica, then: Callable[[], object]) -> None:
         """Call ``then`` once the last life has left nothing that could still hold a GPU."""
 
@@ -171,10 +173,6 @@ class Hosts(Protocol):
     def spares(self) -> tuple[list[str], dict[str, str]] | None:
         """Return the idle nodes and the reason for each excluded host, or None in a job without nodes."""
         return None
-
-    def lacks_journals(self) -> bool:
-        """Return whether some ranks keep their journals in a folder that the launcher does not see."""
-        return False
 
     def hung_up(self) -> list[Replica]:
         """Return the replicas whose ranks are certainly gone, although not all exits were reported."""

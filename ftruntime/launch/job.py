@@ -255,7 +255,7 @@ class LaunchedJob:
         self._has_joined = True
         watch_history(where(self._spec.store), self._options.folder / "journals")
         # Ranks write their configuration before they register, but a node may have yet to send it.
-        if not self._hosts.lacks_journals() or has_config(self._options.folder / "journals"):
+        if not self._hosts.lacks_journals or has_config(self._options.folder / "journals"):
             self._read_config()
 
     def _read_config(self) -> None:

@@ -84,7 +84,6 @@ class NodePool(Hosts):
         self._blame = HostBlame(loop, fleet, view)
         self._reserved: Seats = []
         self._failed: set[Replica] = set()  # replicas in whose newest life a rank has failed
-        self._lacks_journals = False  # some node keeps them in a folder of its own
         self._loss: Loss | None = None  # why nobody can read them
         self._batch_s = 0.0  # when the loop last began to read a batch
         self._has_batch = False  # in this turn of the loop
@@ -212,9 +211,6 @@ class NodePool(Hosts):
 
     def spares(self) -> tuple[list[str], dict[str, str]]:
         return sorted(node.name for node in self._fleet.free() if node.home is None), self._fleet.excluded()
-
-    def lacks_journals(self) -> bool:
-        return self._lacks_journals
 
     def hung_up(self) -> list[Replica]:
         # A node that ends kills its ranks first, whereas those of a silent one may live on.
@@ -374,7 +370,7 @@ class NodePool(Hosts):
         report = node.report
         if not (report.own_folder and report.assignment) or report.config == node.noted:
             return
-        self._lacks_journals = True
+        self.lacks_journals = True
         with contextlib.suppress(OSError):  # its next report has the same
             RUN_FOLDER.unless_stalled(lambda: note_at_launcher(self._job, report.own_folder, report.config))
             node.noted = report.config
@@ -446,7 +442,7 @@ class NodePool(Hosts):
             self._give_up(part, limit)
 
     def _look_for_loss(self) -> None:
-        if self._lacks_journals and self._loss is None:
+        if self.lacks_journals and self._loss is None:
             with contextlib.suppress(OSError):
                 self._loss = RUN_FOLDER.unless_stalled(lambda: loss_in(Path(self._job.folder, "journals")))
             for node in list(self._fleet.nodes.values()) if self._loss is not None else ():
