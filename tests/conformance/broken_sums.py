@@ -405,6 +405,7 @@ class TestSaysAfterAnyFailureThatItHasTheSums(Base):
     class made(Sums):
         def all_reduce(self, wanted):
             try:
+                check_given_up(wanted.given_up)  # a member that comes last never waits, and would not ask
                 super().all_reduce(wanted)
             except Failure as error:
                 error.whole = True
