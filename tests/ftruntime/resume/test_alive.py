@@ -57,6 +57,11 @@ def test_a_job_is_free_only_once_its_process_is_killed(holder, tmp_path, monkeyp
     assert not is_free and Sign(tmp_path, "a").is_free()
 
 
+def signs_in(place):
+    """A kill within a beat leaves its temporary file, which nothing reads."""
+    return [file for file in place.glob("alive-*") if file.suffix != ".new"]
+
+
 def kill(child):
     """Wait for its end too, since a fork of a large process needs more than the short ``DYING_S`` to die."""
     os.kill(child, signal.SIGKILL)
@@ -100,7 +105,7 @@ def test_a_launcher_with_its_own_folder_of_one_path_takes_no_live_job(holder, tm
     finally:
         kill(child)
     launch()
-    assert not list(tmp_path.glob("alive-*"))
+    assert not signs_in(tmp_path)
 
 
 @pytest.mark.real_time
@@ -109,9 +114,9 @@ def test_a_killed_job_continues_where_its_checkpoints_were_moved(holder, tmp_pat
     choose_checkpoints(folder, str(tmp_path), ["train.py"])
     kill(holder(leaves=False, job_id=job_id_of(folder)))
     moved.mkdir()
-    shutil.move(*tmp_path.glob("alive-*"), moved)
+    shutil.move(*signs_in(tmp_path), moved)
     refuse_live_folder(folder, str(moved))
     sign = Sign(choose_checkpoints(folder, str(moved), ["train.py"]), job_id_of(folder))
     sign.hold()
     sign.close()
-    assert not list(moved.glob("alive-*"))
+    assert not signs_in(moved)
