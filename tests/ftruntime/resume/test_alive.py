@@ -119,4 +119,4 @@ def test_a_killed_job_continues_where_its_checkpoints_were_moved(holder, tmp_pat
     sign = Sign(choose_checkpoints(folder, str(moved), ["train.py"]), job_id_of(folder))
     sign.hold()
     sign.close()
-    assert not signs_in(moved)
+    assert not list(moved.glob("alive-*"))
