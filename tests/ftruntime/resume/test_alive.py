@@ -57,15 +57,12 @@ def test_a_job_is_free_only_once_its_process_is_killed(holder, tmp_path, monkeyp
     assert not is_free and Sign(tmp_path, "a").is_free()
 
 
-def signs_in(place):
-    """A kill within a beat leaves its temporary file, which nothing reads."""
-    return [file for file in place.glob("alive-*") if file.suffix != ".new"]
-
-
-def kill(child):
+def kill(child, place):
     """Wait for its end too, since a fork of a large process needs more than the short ``DYING_S`` to die."""
     os.kill(child, signal.SIGKILL)
     os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+    for file in place.glob("alive-*.new"):  # the kill may fall between a beat's write and its rename
+        file.unlink()
 
 
 @pytest.mark.real_time
@@ -84,7 +81,7 @@ def test_the_slower_of_two_starts_does_not_take_the_job(holder, tmp_path):
         with pytest.raises(ConfigError, match="has just taken"):
             sign.hold()
     finally:
-        kill(child)
+        kill(child, tmp_path)
 
 
 @pytest.mark.real_time
@@ -103,18 +100,18 @@ def test_a_launcher_with_its_own_folder_of_one_path_takes_no_live_job(holder, tm
         with pytest.raises(ConfigError, match=r"stop it first.*--checkpoints"):
             launch()
     finally:
-        kill(child)
+        kill(child, tmp_path)
     launch()
-    assert not signs_in(tmp_path)
+    assert not list(tmp_path.glob("alive-*"))
 
 
 @pytest.mark.real_time
 def test_a_killed_job_continues_where_its_checkpoints_were_moved(holder, tmp_path):
     folder, moved = tmp_path / "run", tmp_path / "moved"
     choose_checkpoints(folder, str(tmp_path), ["train.py"])
-    kill(holder(leaves=False, job_id=job_id_of(folder)))
+    kill(holder(leaves=False, job_id=job_id_of(folder)), tmp_path)
     moved.mkdir()
-    shutil.move(*signs_in(tmp_path), moved)
+    shutil.move(*tmp_path.glob("alive-*"), moved)
     refuse_live_folder(folder, str(moved))
     sign = Sign(choose_checkpoints(folder, str(moved), ["train.py"]), job_id_of(folder))
     sign.hold()
