@@ -5,8 +5,8 @@
     does not end ranks that were killed   at once if it is gone, and else after ``SILENT_TICKS``
     is silent                             if a spare was reachable all the while: a launcher that is
                                           itself cut off must not restart the job. They are kept while
-                                          their replica commits steps. The only copy of the state is kept
-                                          for ``grace_s``, and until spares cover all its losses
+                                          their replica commits steps. The only replica or copy of the state
+                                          is kept for ``grace_s``, and until spares cover all its losses
     has closed its connection, or a new   the same, also without a spare; with one, there is no grace
     node has taken over its host
     is silent, and a replica that trains  the same, also without a spare

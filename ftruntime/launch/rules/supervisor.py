@@ -723,7 +723,8 @@ class Supervisor:
     ) -> float:
         """Return how long a silent host of the replica is awaited although a spare could replace it. The
         replicas ``silent`` have such hosts, and ``is_heard`` says that another host of this one reports."""
-        if not self.holds_only_copy(number, silent):
+        is_whole_job = len(self._replicas) == 1 and self[number].registered  # a restart stops all training
+        if not (is_whole_job or self.holds_only_copy(number, silent)):
             return 0.0
         if is_heard and timeouts.rollback_grace == Timeouts().rollback_grace:
             return min(LOST_HOST_S, timeouts.round + timeouts.seal)

@@ -7,7 +7,7 @@ import pytest
 from emulator.simulator.client import Simulator
 from emulator.simulator.reduce import story
 
-from .jobs import check, fault, job, times_of
+from .jobs import check, fault, job, restarted, times_of
 
 pytestmark = pytest.mark.slow
 
@@ -57,6 +57,18 @@ def test_a_spare_replaces_a_host_that_is_cut_off_with_all_of_its_replica(simulat
     cut = fault("link_flap", host=[1, 0], duration=300)
     outcome = check(simulator, job(cut, way="nodes", replicas=2, spares=1, step_s=3))
     assert times_of(outcome, "replica 1, restart 1: running")[0] < 40
+
+
+@pytest.mark.parametrize("hosts", [1, 2])
+@pytest.mark.parametrize(("seconds", "restarts"), [(45, set()), (300, {0})])
+def test_the_only_replica_outlasts_a_short_freeze_also_when_its_step_is_saved(
+    simulator, hosts, seconds, restarts
+):
+    freeze = fault("pause", at=12.0, host=[0, 0], duration=seconds)
+    shape = {"way": "nodes", "ranks": 2, "hosts": hosts, "spares": 1, "settings": {"checkpoint_every": 1}}
+    outcome = check(simulator, job(freeze, step_s=8, until=4, **shape))
+    assert times_of(outcome, "has written .*/step-1-")[0] < times_of(outcome, " fault ")[0] - 1
+    assert restarted(outcome) == restarts
 
 
 def test_a_replica_that_has_lost_a_host_frees_its_other_without_a_spare(simulator):
