@@ -83,6 +83,7 @@ class RankProcess:
     _is_testing = False
     _has_sum_blocks = False
     _is_pause_prolonged = False
+    _is_awaited = False  # in a pause, so that it has nothing to catch up
     _warm_up_sums_in: SharesLoopMemory | None = None  # see ``GradientBlocks.sums``
 
     def __init__(self, me: Environment, script: Script) -> None:
@@ -224,7 +225,8 @@ class RankProcess:
         works = self._ordered()
         feed = self._feed
         if isinstance(feed, IteratedFeed | IndexedFeed) and feed.seeks and self._execution.resumes:
-            works = Seeker(feed, self.drivers).works(works)
+            seeker = Seeker(feed, self.drivers)
+            works, self._is_awaited = seeker.works(works), seeker.is_needed
         while True:
             with record_function("fthsdp.wait"):
                 work = next(works, None)
@@ -337,7 +339,7 @@ class RankProcess:
     def end_pause(self, work: Work) -> None:
         """Rejoin the job after a pause in the body of ``work``, or leave that to ``end_pass``. The buffers
         with which a GPU catches up may not fit beside the activations of the rest of the step."""
-        if self._has_sum_blocks and work.purpose is Purpose.STEP:
+        if self._has_sum_blocks and work.purpose is Purpose.STEP and not self._is_awaited:
             self._is_pause_prolonged = True
         else:
             self.pause(False)

@@ -49,7 +49,7 @@ class Seeker:
         self._feed = feed
         self._drivers = drivers  # several in a replica that has lost GPUs
         self._driver = driver = drivers[0]
-        self._is_needed = driver.config.batch == "constant" and not feed.has_one_reader
+        self.is_needed = driver.config.batch == "constant" and not feed.has_one_reader
         self._reading = Reading(None)
         self._pauses = 0
         self._moved_s = 0.0
@@ -68,7 +68,7 @@ class Seeker:
                 with self._paused_if_slow():
                     self._seek(work.ranges, ledger)
                 work.began_s = time.monotonic()  # it has not computed slowly
-            if work.plan is not None and not (self._is_needed or self._feed.has_one_reader):
+            if work.plan is not None and not (self.is_needed or self._feed.has_one_reader):
                 assert isinstance(self._feed, IteratedFeed)
                 arrived = self._feed.follow_lagging(work.plan).items()
                 self._report(tuple(stream for stream, has in arrived if not largest(not has)))
@@ -150,7 +150,7 @@ class Seeker:
             return
         driver = self._driver
         self._pauses += 1
-        awaited = self._is_needed or self._pauses > CHASES
+        awaited = self.is_needed or self._pauses > CHASES
         self._report(self._reading.readers, awaited)
         for one in self._drivers:
             one.watchdog.is_seeking = True
@@ -170,7 +170,7 @@ class Seeker:
         self._report(self._reading.readers)
 
     def _report(self, readers: tuple[int, ...] | None, awaited: bool = False) -> None:
-        if (event := Reading(readers, awaited or self._is_needed)) != self._reading:
+        if (event := Reading(readers, awaited or self.is_needed)) != self._reading:
             self._reading = event
             for driver in self._drivers:
                 driver.loop.call(partial(driver.handle, event))
