@@ -121,6 +121,11 @@ class Observer:
     def rolled_back_s(self) -> float:
         return self.rollbacks[-1][0] if self.rollbacks else 0.0
 
+    @property
+    def has_trained_all(self) -> bool:
+        has_end = self._history.script == "trainer" and not self._history.has_stream
+        return has_end and not self.missing_samples(self.newest, is_end_of_data=True)
+
     def known_weights(self) -> list[bytes]:
         return [weights for _, weights in self._states]
 

@@ -81,6 +81,8 @@ class Scheduler:
         for change in launch.changes:
             Operator(judge).prepare(change)
         self._edits = "".join(EDITS.get(change, "") for change in launch.changes)
+        if "typo" not in launch.changes and judge.observer.has_trained_all:
+            self._edits = self._trained_edits  # an edit would train nothing, and is rightly refused
         program = PROGRAM.format(script=self._history.script)
         disk.put(f"{ROOT}/{SCRIPT}", File((self._edits + program).encode()))
         self._injector = Injector(judge, launch.faults, self.injected)
