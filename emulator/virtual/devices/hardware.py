@@ -36,7 +36,7 @@ class ComputeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Times and speeds of an emulated GPU. The defaults give the published step of about 20 s.
 
     jitter:        the most by which a step's time varies, as a fraction; drawn from (seed, replica, step)
-    first_step_s:  the time of a new process's throw-away step, which warms up allocator, compiler and loader
+    first_step_s:  has no effect, but stored settings have it
     reduce_bps:    the speed at which a chunk is reduced and forwarded, or copied
     copy_bps:      the speed of copies between device and host
     """
