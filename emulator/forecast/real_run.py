@@ -9,8 +9,9 @@ import msgspec
 
 from emulator.virtual.results.lost_time import Timeline, undisturbed
 from faultinject.checker import CorruptLog, Entry
+from faultinject.first_entry import meta_of
 from faultinject.journals.merge import merge
-from faultinject.journals.run_log import framed, meta_of, read_config, read_logs
+from faultinject.journals.run_log import framed, read_config, read_logs
 from ftruntime.protocol.errors import ConfigError
 from ftruntime.stores import DamagedLog, StoreUnavailable
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from faultinject import AnyFault, Phase, Schedule, check
+from faultinject.first_entry import meta_of
 from faultinject.vocabulary import OtherProgram
 from ftruntime.data import TextFileCorpus
 from ftruntime.log.eventlog import Entry
@@ -250,36 +251,18 @@ class Emulation:
         restart = 400.0 + 2 * STORAGE_S
         if self.settings.delays_overlap:  # The 400 s then cover the boots, and the restart follows them.
             restart += self.settings.restart_seconds or 0.0
-        return {
-            "schema": 1,
+        return meta_of(c) | {
             "job": c.job,
-            "replicas": c.replicas,
-            "ranks_per_replica": c.ranks_per_replica,
-            "buckets": len(c.ftar.buckets),
-            "min_replicas": c.min_replicas,
-            "streams": c.stream_count,
-            "samples_per_step": c.samples_per_step,
-            "max_stream_lag": c.max_stream_lag,
             "seed": self.settings.seed,
             "fidelity": self.settings.fidelity,
-            "catch_up": c.catch_up.mode,
-            "lineage_root": self._root,
-            **({"origin_step": c.origin.step} if c.origin.step else {}),
-            **({"origin_ledger": list(c.origin.ledger)} if c.origin.ledger else {}),
             "convergence_bound_s": restart + longest_stall + 5 * step_s,
             "progress_bound_s": restart + longest_stall + 2 * step_s,
             "stall_bound_s": longest_stall,
+            "rollback_grace_s": None,  # this log shows every partition
             "untimed_s": untimed_s,
             **({"stream_ends": list(c.stream_ends)} if c.stream_ends else {}),
             "hang_bound_s": 2 * (t.lease + 30.0) + t.round,
             "calm_bound_s": 3 * t.chunk,
-            "divisor": c.divisor,
-            "lr_scaling": c.lr_scaling,
-            **({"batch": c.batch} if c.batch == "constant" else {}),
-            "consensus_faults": isinstance(self._faults, Schedule)
-            and any(type(fault).__name__.startswith("Store") for fault in self._faults.faults),
-            "store_epoch": 1,
-            **({"on_unreadable": "wait"} if c.on_unreadable == "wait" else {}),
             **({} if self.folds is None else self.folds.meta()),
         }
 

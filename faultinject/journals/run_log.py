@@ -15,6 +15,7 @@ import msgspec
 
 from faultinject.checker import BadEntry, Entry, LogReader
 from faultinject.checker.entries import typed
+from faultinject.first_entry import meta_of
 from ftruntime.checkpoints.catalogue import durable
 from ftruntime.driver.journal import LAUNCHER
 from ftruntime.log.clock_names import recorded_clocks
@@ -22,7 +23,6 @@ from ftruntime.log.noted_config import CONFIG as CONFIG
 from ftruntime.log.rank_files import ON_NODES, folder_on_nodes, rank_files
 from ftruntime.protocol.config import JobConfig
 from ftruntime.protocol.errors import ConfigError
-from ftruntime.protocol.plan import beginning
 from ftruntime.system.files import read_bounded
 from ftruntime.system.formats import checked_json
 
@@ -39,7 +39,6 @@ FAULTS = "faults.jsonl"
 FOLDING = "folding.json"  # in the folder of journals, if the job is folded
 FOLDING_FORMAT = 1
 INJECTED = "injected"  # the cause of a crash that the rank has noted itself
-SLACK_S = 60.0  # a real machine is busy, and processes take their time to start
 HANGS = ("hang", "loader_stuck")
 STATE_FIELD = {"applied": 13, "installed": 5, "initial": 5}  # where the step is, and then the lineage
 
@@ -235,41 +234,3 @@ class _Lives:
         lives = sorted(self._newest.items())
         running = self.held.keys() - self._left  # a journal may be lost together with the launcher's
         return [[*life, *self.held.get(life, (0, "")), life in running] for life in lives]
-
-
-def meta_of(config: JobConfig, hangs: bool = False) -> dict[str, Any]:
-    """Return the content of the log's first entry. The time bounds in it follow from the job's timeouts.
-
-    ``hangs`` says that a rank hung, which the others notice only when the round times out.
-    """
-    c = config
-    t = config.timeouts
-    stall = 2 * t.close + t.lease + t.rollback_grace
-    if hangs:
-        stall += t.round + t.chunk
-    return {
-        "schema": 1,
-        "replicas": c.replicas,
-        "ranks_per_replica": c.ranks_per_replica,
-        "buckets": len(c.ftar.buckets),
-        "min_replicas": c.min_replicas,
-        "streams": c.stream_count,
-        "samples_per_step": c.samples_per_step,
-        "max_stream_lag": c.max_stream_lag,
-        "seed": 0,
-        "fidelity": "tensor",
-        "catch_up": c.catch_up.mode,
-        "origin_step": c.origin.step,
-        "origin_ledger": list(c.origin.ledger) or None,
-        "lineage_root": beginning(c).lineage,
-        "divisor": c.divisor,
-        "lr_scaling": c.lr_scaling,
-        "store_epoch": 1,
-        "on_unreadable": c.on_unreadable,
-        **({"batch": c.batch} if c.batch == "constant" else {}),
-        **({} if c.ftar.wire_dtype == "same" else {"wire_dtype": c.ftar.wire_dtype}),
-        "convergence_bound_s": SLACK_S + stall,
-        "progress_bound_s": SLACK_S + stall,
-        "stall_bound_s": stall,
-        "rollback_grace_s": t.rollback_grace,
-    }

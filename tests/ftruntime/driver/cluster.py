@@ -8,7 +8,8 @@ import msgspec
 
 from faultinject.checker import check
 from faultinject.checker.reader import LogReader
-from faultinject.journals.run_log import _Lives, meta_of
+from faultinject.first_entry import meta_of
+from faultinject.journals.run_log import _Lives
 from ftruntime.driver import Settings
 from ftruntime.driver.journal import Journal
 from ftruntime.protocol import store as s

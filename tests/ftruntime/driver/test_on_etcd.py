@@ -11,8 +11,9 @@ from click.testing import CliRunner
 
 from faultinject.checker import check
 from faultinject.checker.reader import LogReader
+from faultinject.first_entry import meta_of
 from faultinject.journals.merge import Logs, merge
-from faultinject.journals.run_log import framed, meta_of
+from faultinject.journals.run_log import framed
 from fthsdp.commands.status import status
 from fthsdp.commands.tell import tell
 from ftruntime.observe import Observe
