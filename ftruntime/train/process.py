@@ -83,7 +83,7 @@ class RankProcess:
     _is_testing = False
     _has_sum_blocks = False
     _is_pause_prolonged = False
-    _is_awaited = False  # in a pause, so that it has nothing to catch up
+    _is_awaited = False  # in a pause, so that only a further fault leaves it steps to catch up
     _warm_up_sums_in: SharesLoopMemory | None = None  # see ``GradientBlocks.sums``
 
     def __init__(self, me: Environment, script: Script) -> None:

@@ -5,8 +5,8 @@
     does not end ranks that were killed   at once if it is gone, and else after ``SILENT_TICKS``
     is silent                             if a spare was reachable all the while: a launcher that is
                                           itself cut off must not restart the job. They are kept while
-                                          their replica commits steps. The only replica or copy of the state
-                                          is kept for ``grace_s``, and until spares cover all its losses
+                                          their replica commits steps. A job's only one is kept for ``grace_s``,
+                                          and the only copy of the state also until spares cover its losses
     has closed its connection, or a new   the same, also without a spare; with one, there is no grace
     node has taken over its host
     is silent, and a replica that trains  the same, also without a spare
@@ -122,7 +122,8 @@ class Liveness:
         lacking, silent_s = sum(map(self.is_silent, parts)), (self._fleet.tick - part.seen_tick) * HEARTBEAT_S
         grace_s = view.supervisor.grace_s(part.replica, silent, lacking < len(parts), view.config.timeouts)
         # To give up the only copy is in vain, if the replica then lacks hosts for its restart.
-        is_in_vain = grace_s and spares < lacking and not (is_urgent or is_dead)
+        is_only_copy = view.supervisor.holds_only_copy(part.replica, silent)
+        is_in_vain = is_only_copy and spares < lacking and not (is_urgent or is_dead)
         if (is_in_vain or silent_s <= grace_s) and not (spares > 0 and is_dead):
             return None
         if SILENT_TICKS * HEARTBEAT_S < grace_s < silent_s:

@@ -723,7 +723,7 @@ class Supervisor:
     ) -> float:
         """Return how long a silent host of the replica is awaited although a spare could replace it. The
         replicas ``silent`` have such hosts, and ``is_heard`` says that another host of this one reports."""
-        is_whole_job = len(self._replicas) == 1 and self[number].registered  # a restart stops all training
+        is_whole_job = len(self._replicas) == 1 and self[number].registered and self.progress.highest > 0
         if not (is_whole_job or self.holds_only_copy(number, silent)):
             return 0.0
         if is_heard and timeouts.rollback_grace == Timeouts().rollback_grace:

@@ -52,7 +52,6 @@ CONFIG = {
     "stall_bound_s": 3.0,
     "divisor": "contributors",
     "lr_scaling": "sqrt",
-    "consensus_faults": False,
     "store_epoch": 0,
 }
 
