@@ -107,6 +107,7 @@ def objects_near(roots: list[Any]) -> list[Any]:
     return found
 
 
+@seeded()
 def sampled[Key](read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, str]:
     """Return a hash of the sample ``read(key)`` for each of ``keys``. It stops early when ``SAMPLING_S``
     seconds have passed, but always tries the first three keys.
@@ -120,8 +121,7 @@ def sampled[Key](read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, s
         if count > 2 and time.monotonic() > deadline_s:
             break
         with suppress(Exception):  # the step that trains it reports it
-            first = _digest(partial(read, key))
-            if first != _digest(partial(read, key)):
+            if (first := _digest(partial(read, key))) != _digest(partial(read, key)):
                 return {}
             found[key] = first
     return found
@@ -130,7 +130,7 @@ def sampled[Key](read: Callable[[Key], Any], keys: Iterable[Key]) -> dict[Key, s
 def own_draws(read: Callable[[], Any]) -> str:
     """Return a hash of many reads of one sample, or "" if so few differ that unequal generators could give
     the same."""
-    with suppress(Exception):  # the step that trains it reports it
+    with seeded(), suppress(Exception):  # the step that trains it reports it
         digests = [_digest(read) for _ in range(_READS)]
         if sum(one != other for one, other in pairwise(digests)) >= _READS // 2:
             return fingerprint(digests)
@@ -138,8 +138,8 @@ def own_draws(read: Callable[[], Any]) -> str:
 
 
 def _digest(read: Callable[[], Any]) -> str:
-    with seeded():
-        return fingerprint(list(map(_comparable, leaves(read()))))[:6]
+    reseed()
+    return fingerprint(list(map(_comparable, leaves(read()))))[:6]
 
 
 def _comparable(leaf: Any) -> Any:
