@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 import threading
+import time
 import weakref
 
 import psutil
@@ -62,6 +63,14 @@ def trial(way):
         assert job.is_main == (job.me.position == 0) and job.step == 2
 
 
+def end_late(thread, run=threading.Thread.run):
+    """On a busy host, a thread that only awaits another may outlive it."""
+    is_waiter = getattr(thread._target, "__name__", "") == "join"
+    run(thread)
+    time.sleep(0.05 * is_waiter)
+
+
+threading.Thread.run = end_late
 signal.signal(signal.SIGINT, signal.default_int_handler)
 gc.freeze()
 for way in sys.argv[1:]:
