@@ -5,8 +5,8 @@
     does not end ranks that were killed   at once if it is gone, and else after ``SILENT_TICKS``
     is silent                             if a spare was reachable all the while: a launcher that is
                                           itself cut off must not restart the job. They are kept while
-                                          their replica commits steps. A job's only one is kept for ``grace_s``,
-                                          and the only copy of the state also until spares cover its losses
+                                          their replica commits steps. After a first step, the only replica is
+                                          kept for ``grace_s``; the only copy also until spares suffice
     has closed its connection, or a new   the same, also without a spare; with one, there is no grace
     node has taken over its host
     is silent, and a replica that trains  the same, also without a spare

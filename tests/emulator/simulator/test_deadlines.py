@@ -75,7 +75,7 @@ def test_a_saved_job_with_too_few_spares_is_not_awaited_for_ever(simulator):
     cut = fault("partition", at=12.0, groups=[[0], ["store"]], duration=1500)
     shape = {"way": "nodes", "ranks": 2, "hosts": 2, "spares": 1, "settings": {"checkpoint_every": 1}}
     outcome = simulator.run(job(cut, step_s=8, until=4, requeues=False, **shape))
-    assert times_of(outcome, "has waited for hosts for 600 s")[0] < 800, story(outcome)
+    assert min(times_of(outcome, "has waited for hosts for 600 s"), default=1500) < 800, story(outcome)
 
 
 def test_a_replica_that_has_lost_a_host_frees_its_other_without_a_spare(simulator):
