@@ -1,7 +1,6 @@
 """Reads what a script is made of: its own modules, the files of settings that it uses, and the environment
 variables that it names."""
 
-import contextlib
 import platform
 import sys
 from collections.abc import Collection, Iterator, Mapping
@@ -21,10 +20,9 @@ def modules() -> tuple[dict[str, bytes], dict[str, str]]:
     files: dict[str, bytes] = {}
     versions = {"Python": platform.python_version()}
     for name, attributes in _imported():
-        file = attributes.get("__file__")
-        version = attributes.get("__version__")
-        if not is_own_module(name, file):
-            if "." not in name and name not in sys.stdlib_module_names and isinstance(version, str):
+        if not is_own_module(name, file := attributes.get("__file__")):
+            is_library = "." not in name and name not in sys.stdlib_module_names
+            if is_library and isinstance(version := attributes.get("__version__"), str):
                 versions[name] = str(version)
         elif isinstance(file, str) and file.endswith(".py"):
             # The path from the package's root is the same on every host, and in every release.
@@ -71,8 +69,10 @@ def inputs_of(sources: Mapping[str, bytes], checkpoints: Path | None = None) -> 
 def _imported() -> Iterator[tuple[str, dict[str, object]]]:
     """Yield each module's name and ``__dict__``. Reading attributes could make a lazy module import more."""
     for name, module in list(sys.modules.items()):
-        with contextlib.suppress(AttributeError):
+        try:  # contextlib.suppress is slow for thousands of modules
             yield name, object.__getattribute__(module, "__dict__")
+        except AttributeError:
+            continue
 
 
 def _read(name: str, path: Path) -> dict[str, bytes]:
