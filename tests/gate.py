@@ -11,6 +11,7 @@ TABLE = tomllib.loads(Path(__file__).with_name("gate.toml").read_text(encoding="
 NAMED = (*TABLE["always"], *TABLE["catches"])
 CHEAP_TEST_S = 0.5  # of CPU time
 CHEAP_FUNCTION_S = 1.0  # with all of its parameters
+GENERAL_FIXTURES = ("tests.conftest", "_pytest.", "faker.")  # modules whose fixtures any test may have
 
 
 def selects(name, nodeid):
@@ -50,5 +51,8 @@ def taken_from_readme(quick_items, seconds):
 
 def _shared_fixtures(item):
     used = (definitions[-1] for definitions in item._fixtureinfo.name2fixturedefs.values())
-    general = ("frozen_heap", "race_log", "tmp_path_factory", "_session_faker")
-    return {each for each in used if each.scope != "function" and each.argname not in general}
+    return {
+        each
+        for each in used
+        if each.scope != "function" and not each.func.__module__.startswith(GENERAL_FIXTURES)
+    }

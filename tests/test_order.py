@@ -47,7 +47,7 @@ def test_the_cpu_time_of_a_living_child_counts():
 
 def test_the_gate_takes_named_tests_unrecorded_ones_and_those_that_are_cheap_by_themselves():
     class Job:
-        argname, scope = "job", "module"
+        argname, scope, func = "job", "module", items
 
     taken = [
         *items("tests/emulator/simulator/test_histories.py", 1),
@@ -58,6 +58,11 @@ def test_the_gate_takes_named_tests_unrecorded_ones_and_those_that_are_cheap_by_
     seconds = {"cheap::test": 0.5, "many::test": 0.5, "pays::test": 30.0, "shares::test": 0.1}
     seconds["tests/emulator/simulator/test_histories.py::test"] = 30.0
     assert gate.chosen([*left, *taken], seconds) == taken
+
+
+def test_the_fixtures_that_all_tests_have_keep_no_cheap_one_from_the_gate(request, tmp_path):
+    cheap, dear = request.node, SimpleNamespace(nodeid="dear::test", _fixtureinfo=request.node._fixtureinfo)
+    assert gate.chosen([dear, cheap], {dear.nodeid: 30.0, cheap.nodeid: 0.1}) == [cheap]
 
 
 def test_the_gate_takes_the_dear_quick_tests_from_the_readme_wherever_they_are():
