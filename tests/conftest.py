@@ -11,6 +11,7 @@ import signal
 import sys
 import tempfile
 from pathlib import Path
+from types import FunctionType, ModuleType
 
 import pytest
 from hypothesis import settings
@@ -188,6 +189,31 @@ def frozen_heap():
     gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def small_script(request):
+    """A job in this process would take all of the checkout that is imported for its script, and read it at
+    each start. Of the packages' modules it sees only conftest.py, the running test file, the modules
+    of that file's functions and classes, and later imports."""
+    with pytest.MonkeyPatch.context() as patch:
+        if sources := sys.modules.get("ftruntime.train.membership.sources"):
+            imported, values = sources._imported, vars(request.module).values()
+            used = {__name__, request.module.__name__}
+            used |= {one.__name__ for one in values if type(one) is ModuleType}
+            used |= {one.__module__ for one in values if issubclass(type(one), (FunctionType, type))}
+            hidden = {name: names for name, names in imported() if "." in name and name not in used}
+            patch.setattr(
+                sources, "_imported", lambda: [one for one in imported() if hidden.get(one[0]) is not one[1]]
+            )
+        yield
+
+
+@pytest.fixture(autouse=True)
+def own_settings_files():
+    """A job in this process would take the files that earlier tests have read for its own settings."""
+    if files := sys.modules.get("ftruntime.train.membership.written_files"):
+        files._read.clear()
+
+
 def _has_torchtitan(releases):
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         return importlib.metadata.version("torchtitan").startswith(releases or "")
@@ -228,8 +254,8 @@ def pytest_sessionfinish(session):
 
 
 def size_of_the_job():
-    """A job in this process, or in its forks, takes all test modules for its script, and some of them read
-    the world size. This call among them keeps it from being refused for that."""
+    """A job in this process, or in its forks, takes test modules for its script, and some of them read the
+    world size. This call among them keeps it from being refused for that."""
     from fthsdp import job_size
 
     return job_size()

@@ -64,9 +64,8 @@ def states_moved():
 def test_a_branch_reads_once_and_writes_only_another_state(
     tmp_path, monkeypatch, copies, change, has_links, written
 ):
-    # A Trainer reads the script's own modules. Here those are all collected tests, as large as half a state.
+    # A Trainer reads the script's own modules, which here are tests.
     monkeypatch.setattr("ftruntime.train.membership.sources._imported", list)
-    monkeypatch.setattr("ftruntime.train.membership.sources.settings_read", list)  # those of earlier tests
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FTHSDP_CHECKPOINTS", str(tmp_path / "first"))
     train(*trainer(), 2)
