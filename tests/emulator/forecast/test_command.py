@@ -164,7 +164,7 @@ def test_bad_input_gives_a_one_line_error(tmp_path, capsys, monkeypatch, words, 
 
 @pytest.mark.slow
 def test_a_ray_cluster_gives_the_same_figures(folder, capsys):
-    pytest.importorskip("ray", reason="the extra ray is not installed")
+    pytest.importorskip("ray", reason="it runs in .ci/ray")
     words = [
         "validate",
         folder / "job.yaml",

@@ -78,7 +78,7 @@ def test_a_campaign_finds_the_same_with_two_processes_as_with_one():
 
 
 def test_a_campaign_finds_the_same_on_a_ray_cluster_as_in_one_process():
-    pytest.importorskip("ray", reason="the extra ray is not installed")
+    pytest.importorskip("ray", reason="it runs in .ci/ray")
     local, cluster = (list(verdicts(SEED, 2, 20, None, engine)) for engine in ("local", "ray"))
     assert local == cluster
 
