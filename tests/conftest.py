@@ -233,8 +233,9 @@ def pytest_itemcollected(item):
 def pytest_collection_modifyitems(config, items):
     """Mark the gate's tests before ``-m`` selects. With pytest-xdist, what takes long then comes first."""
     seconds = recorded()
-    slow = [item for item in items if item.get_closest_marker("slow")]
-    quick = [item for item in items if not item.get_closest_marker("slow")]
+    regular = [item for item in items if not item.get_closest_marker("nightly")]
+    slow = [item for item in regular if item.get_closest_marker("slow")]
+    quick = [item for item in regular if not item.get_closest_marker("slow")]
     for item in (*gate.chosen(slow, seconds), *gate.taken_from_readme(quick, seconds)):
         item.add_marker("gate")
     yield

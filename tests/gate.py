@@ -30,13 +30,15 @@ def chosen(slow_items, seconds):
         for name, items in functions.items()
         if name in seconds and seconds[name] <= min(CHEAP_TEST_S, CHEAP_FUNCTION_S / len(items))
     }
-    # A test may look cheap only because a dear one has paid for their fixture.
+    named = {item.nodeid: item for item in slow_items if any(selects(name, item.nodeid) for name in NAMED)}
+    # A test may look cheap only because a dear one has paid for their fixture. The named ones pay here too.
     dear = {each for name in functions.keys() - cheap for each in _shared_fixtures(functions[name][0])}
+    dear -= {each for item in named.values() for each in _shared_fixtures(item)}
 
     def is_chosen(item):
         if any(selects(name, item.nodeid) for name in TABLE["never"]):
             return False
-        if any(selects(name, item.nodeid) for name in NAMED):
+        if item.nodeid in named:
             return True
         function = function_of(item.nodeid)
         return function not in seconds or (function in cheap and not dear & _shared_fixtures(item))

@@ -49,14 +49,19 @@ def test_the_gate_takes_named_tests_unrecorded_ones_and_those_that_are_cheap_by_
     class Job:
         argname, scope, func = "job", "module", items
 
+    class Simulator(Job):
+        argname = "simulator"
+
     taken = [
-        *items("tests/emulator/simulator/test_histories.py", 1),
+        *items("tests/emulator/simulator/test_histories.py", 1, Simulator),
+        *items("shares with a named one", 1, Simulator),
         *items("cheap", 2),
         *items("unrecorded", 1),
     ]
     left = [*items("tests/cuda/a", 1), *items("many", 50), *items("pays", 1, Job), *items("shares", 1, Job)]
     seconds = {"cheap::test": 0.5, "many::test": 0.5, "pays::test": 30.0, "shares::test": 0.1}
     seconds["tests/emulator/simulator/test_histories.py::test"] = 30.0
+    seconds["shares with a named one::test"] = 0.1
     assert gate.chosen([*left, *taken], seconds) == taken
 
 
