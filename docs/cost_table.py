@@ -37,8 +37,8 @@ NOTES: Final = f"""\
 - Without SIGTERM, unsaved steps may be lost if the last save takes over {PATIENT_SAVE_S:g} s. The same limit
   applies to a rank that waits while it holds the GIL, or inside an update.
 - If other hosts can take over, a network outage of over {GRACE_S:g} s may lose the unsaved steps. The limit
-  is {HOST_GRACE_S:g} s if only one of the replica's hosts is cut off. A job of one replica is not restarted
-  for a shorter freeze, except while starting.
+  is {HOST_GRACE_S:g} s if only one of the replica's hosts is cut off. A job's only replica outlasts
+  a shorter freeze, except in a start or step 1.
 - After a whole job on nodes is killed, a launch with an edited script or other settings waits as for a
   replica that exits without the store's knowledge.
 - Where a shard of an iterable dataset ends, a step waits for a few storage calls, each for at most \
