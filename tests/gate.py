@@ -21,7 +21,7 @@ def selects(name, nodeid):
 
 def chosen(slow_items, seconds):
     """Return the gate's share of ``slow_items``. A test leaves the gate only by an entry in ``seconds``
-    or in ``gate.toml``, so a new one is never forgotten."""
+    or in ``gate.toml``, or by the mark ``nightly``, so a new one is never forgotten."""
     functions = defaultdict(list)
     for item in slow_items:
         functions[function_of(item.nodeid)].append(item)
